@@ -105,6 +105,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.slow_variants("--300")
 @pytest.mark.parametrize("offset_s", [-300, 300])
 def test_delays_use_the_store_clock_when_producer_and_pool_clocks_are_skewed(redis_rig: Rig, offset_s: int) -> None:
     rig = redis_rig

@@ -220,6 +220,7 @@ def test_piped_output_has_no_escape_sequences(run: Run, scene: JobFactory) -> No
         assert "\x1b" not in done.out + done.err
 
 
+@pytest.mark.slow_variants("^200")
 @pytest.mark.process
 @pytest.mark.parametrize("more", [{}, {"NO_COLOR": "1"}])
 @pytest.mark.parametrize("columns", ["1", "200"])

@@ -126,6 +126,7 @@ def stored_ids():
         return sorted(job.id for job in app.jobs(queue="default"))
 
 
+@pytest.mark.slow_variants("up")
 @pytest.mark.process
 @pytest.mark.parametrize("state", ["up", "down"])
 def test_fork_without_hooks_resets_ids_locks_and_threads(server, state):

@@ -66,6 +66,7 @@ def test_promises_hold_for_a_few_seeds(seed, tmp_path):
     assert simulate("memory", seed, tmp_path / "run", None)["start and return"]
 
 
+@pytest.mark.slow_variants("spool")
 @pytest.mark.gate
 @pytest.mark.timeout(0 if ASKED_SEEDS else 600)
 @pytest.mark.parametrize("kind", [*DEFAULT_SEEDS, *flavours()])

@@ -152,6 +152,7 @@ def run_until_end_or_hang(program, arguments):
     return log.read_text()
 
 
+@pytest.mark.slow_variants("start-2-False|map-2-False")
 @pytest.mark.parametrize(("name", "command", "workers", "preload"), [*cells()])
 def test_answers_are_those_of_a_plain_loop(tmp_path, name, command, workers, preload):
     library = LIBRARIES[name]

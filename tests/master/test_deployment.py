@@ -157,6 +157,7 @@ def deploy(rig, kind, *, reloads):
     return ticks
 
 
+@pytest.mark.slow_variants("concurrent")
 @on_spool
 @pytest.mark.parametrize("kind", ["sync", "concurrent"])
 def test_reload_and_stop_let_jobs_finish_that_own_signals(rig, kind):

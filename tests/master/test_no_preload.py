@@ -41,6 +41,7 @@ def dead(job):
 """
 
 
+@pytest.mark.slow_variants("flags1")
 @on_spool
 @pytest.mark.parametrize("flags", [(), ("-c", "2", "--threads")])
 def test_master_applies_the_apps_settings_policies_and_hooks(rig, flags):

@@ -61,6 +61,7 @@ def test_master_as_pid_one_reaps_orphans_and_stops_gracefully(rig: Rig) -> None:
     rig.until_clean()
 
 
+@pytest.mark.slow_variants("ingress|dashboard|status")
 @on_spool
 @pytest.mark.parametrize(
     ("command", "number"),

@@ -242,6 +242,7 @@ def test_signals_in_any_order_and_number_disturb_no_job(rig: Rig, number: int) -
     assert not list(rig.folder.glob("pool.pid*"))
 
 
+@pytest.mark.slow_variants("SIGINT|SIGQUIT")
 @on_spool
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT], ids=lambda n: n.name)
 def test_stop_signal_during_startup_leaves_nothing_behind(rig: Rig, number: signal.Signals) -> None:

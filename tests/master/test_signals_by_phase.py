@@ -54,11 +54,9 @@ DEFAULT_CASES = {
     ("settling", "worker-SIGKILL", "redis"),
     ("settling", "TSTP", "redis"),
     ("starting", "HUP", "redis"),
-    ("starting", "worker-SIGKILL", "redis"),
     ("reloading", "INT-INT", "redis"),
     ("reloading", "TTOU", "spool"),
     ("replacing", "TTIN", "redis"),
-    ("replacing", "worker-exit", "spool"),
     ("stopping", "USR1", "redis"),
     ("stopping", "CONT", "spool"),
 }

@@ -148,6 +148,7 @@ IMPORTS = {
 }
 
 
+@pytest.mark.slow_variants("syntax|missing|sys.exit")
 @on_spool
 @pytest.mark.parametrize("kind", IMPORTS)
 def test_app_that_cannot_be_imported_is_reported_once_before_any_fork(rig: Rig, kind: str) -> None:

@@ -130,6 +130,7 @@ def test_a_stale_handler_is_stopped_and_counted_as_fenced(app):
         assert app.store.stats("default").totals["fenced"] == 1
 
 
+@pytest.mark.slow_variants("1000000")
 @pytest.mark.parametrize("reports", [1000, pytest.param(1_000_000, marks=pytest.mark.process)])
 def test_reports_within_one_interval_are_one_write(app, monkeypatch, reports):
     monkeypatch.setattr(checkpoints, "PROGRESS_S", 3600)

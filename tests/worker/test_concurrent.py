@@ -218,6 +218,7 @@ async def in_callback():
 """
 
 
+@pytest.mark.slow_variants("decorator|callback")
 @on_spool
 @pytest.mark.parametrize("handler", ["in_library", "in_coroutine", "in_decorator", "in_callback"])
 def test_blocking_call_is_named_in_the_log(rig: Rig, handler: str) -> None:

@@ -115,6 +115,7 @@ CHANGE_GROUPS = [(name,) for name in re.findall(r"@kind\ndef (\w+)", PROCESS_CHA
 ]
 
 
+@pytest.mark.slow_variants("ignores|session|umask|timer")
 @pytest.mark.parametrize(
     ("rig", "changes"),
     [*(("spool", group) for group in CHANGE_GROUPS), (flavours()[0], TOGETHER)],
@@ -226,6 +227,7 @@ def fill_pipe(pipe: int) -> None:
     os.set_blocking(pipe, True)
 
 
+@pytest.mark.slow_variants("leaves|full")
 @on_spool
 @pytest.mark.parametrize(
     "kind", ["reader leaves", "nobody reads", "all closed", pytest.param("full disk", marks=needs_dev_full)]

@@ -31,6 +31,7 @@ workers = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow_variants("threads")
 @on_spool
 @workers
 def test_few_jobs_are_released_if_every_25th_is_slow(rig, handler, concurrency):
@@ -43,6 +44,7 @@ def test_few_jobs_are_released_if_every_25th_is_slow(rig, handler, concurrency):
     assert totals["released"] <= (24 + 500 / 12 if concurrency == "1" else 0)
 
 
+@pytest.mark.slow_variants("async")
 @on_spool
 @workers
 def test_jobs_behind_a_slow_one_run_before_it_ends(rig, handler, concurrency):

@@ -81,6 +81,7 @@ def test_release_changes_with_the_source(rig):
     assert [figures.count for figures in plain.releases.values()] == [2, 1]
 
 
+@pytest.mark.slow_variants("^1")
 @on_spool
 @pytest.mark.parametrize("concurrency", ["1", "8"])
 def test_unterminated_log_lines_are_kept_and_long_lines_are_truncated(rig, concurrency):

@@ -217,9 +217,9 @@ CASES["requeue by priority"] = ("requeue", changing_state("requeue", State.DEAD,
 
 
 def is_slow(name: str) -> bool:
-    """Acknowledgements have the most keys, so only three outcomes run with each option by default."""
+    """Acknowledgements have the most keys, so the gate runs only one outcome with each option."""
     outcome, _, option = name.partition(" ")
-    return bool(option) and outcome in OUTCOMES.keys() - {"complete", "retry", "die"}
+    return bool(option) and outcome in OUTCOMES.keys() - {"retry"}
 
 
 @pytest.mark.gate

@@ -73,6 +73,7 @@ def test_wrong_checksum_is_an_error(kind: str) -> None:
         decompress(bytes(data))
 
 
+@pytest.mark.slow_variants("bzip2|xz")
 @pytest.mark.parametrize("kind", COMPRESSORS)
 @pytest.mark.process
 def test_highly_compressed_data_is_yielded_in_bounded_pieces(kind: str) -> None:

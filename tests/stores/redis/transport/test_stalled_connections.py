@@ -70,6 +70,7 @@ def chain():
 """
 
 
+@pytest.mark.slow_variants("many|every")
 @pytest.mark.parametrize(
     ("busy", "flags"),
     [("one long job", ()), ("many short ones", ()), ("two long jobs", ("--concurrency", "2", "--threads"))],
