@@ -11,7 +11,7 @@ _SETTINGS = re.compile(
 )
 
 #: Holds the shell's proxy for the tests that download something.
-DOWNLOAD_PROXY = "BATCHQ__TEST_DOWNLOAD_PROXY"
+DOWNLOAD_PROXY = "BATCHQ__TEST_DOWNLOADS"
 
 
 def for_downloads():
