@@ -11,6 +11,7 @@ from pydantic import BaseModel
 
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.json import orjson
+from batchq.core.mistakes import warn_of_changed_value
 from batchq.features.steps import classes
 from tests.support.dependencies import require
 from tests.support.logs import reasons
@@ -31,7 +32,7 @@ PERSON = Person(born=date(2000, 1, 31))
 def types_for(annotation):
     def handler(value: annotation) -> annotation: ...
 
-    return ArgumentTypes(handler)
+    return ArgumentTypes(handler, on_change=warn_of_changed_value)
 
 
 def send(annotation, value):

@@ -12,6 +12,7 @@ from batchq.core.arguments import ArgumentTypes
 from batchq.core.attempt import Prepared
 from batchq.core.blobs import BlobError, Blobs
 from batchq.core.json import orjson
+from batchq.core.mistakes import warn_of_changed_value
 from batchq.core.payload import is_tagged_result, is_typed_result, plain_message
 from batchq.core.steps import MAX_STEP_BYTES
 from batchq.core.text import utf8
@@ -123,7 +124,7 @@ def _types_of(function: Callable[..., Any], blobs: Blobs) -> ArgumentTypes:
     if inspect.isfunction(function) and function.__closure__ is None and "<locals>" not in function.__qualname__:
         return _cached_types(function, blobs)
     try:
-        return ArgumentTypes(function, blobs)
+        return ArgumentTypes(function, blobs, warn_of_changed_value)
     except ValueError:
         # Some built-in functions have no signature.
         return ArgumentTypes(blobs=blobs)
