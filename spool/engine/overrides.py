@@ -16,7 +16,7 @@ from batchq.spool.engine.schema import sql
 TAGS = "SELECT group_concat(tag,char(10)) FROM override_tag WHERE queue=?1"
 
 _READ = sql("SELECT record FROM limit_override WHERE queue=? AND name=?")
-ALL = sql("SELECT name,record FROM limit_override WHERE queue=?")
+_ALL = sql("SELECT name,record FROM limit_override WHERE queue=?")
 _WRITE = sql("INSERT OR REPLACE INTO limit_override(queue,name,until,record) VALUES(?,?,?,?)")
 _DELETE = sql("DELETE FROM limit_override WHERE queue=? AND name=?")
 _ENDED = sql("SELECT name FROM limit_override WHERE queue=? AND until<=? ORDER BY until,name LIMIT ?")
@@ -62,4 +62,4 @@ def ended(tx: QueueTransaction, limit: int) -> list[str]:
 
 
 def records(database: Database, queue: str) -> dict[str, str]:
-    return {name: str(record) for name, record in database.query(ALL, (queue,))}
+    return {name: str(record) for name, record in database.query(_ALL, (queue,))}
