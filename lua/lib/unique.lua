@@ -56,6 +56,17 @@ function unique.give_up(id)
   if policy and not policy.start then unique.release({id}) end
 end
 
+-- Returns whether a job is known not to start before its deadline.
+local function misses_deadline(id, token, deadline_ms, is_waiting)
+  local due_ms, now_ms = require('delayed').due_ms(id), require('clock').ms
+  if is_waiting then return deadline_ms <= now_ms end
+  -- A job that was claimed and is not delayed may be running, and then its deadline no longer applies.
+  if not due_ms then return not token and deadline_ms <= now_ms end
+  -- A signal can resume a suspended job before its due time.
+  local is_suspended = token and require('steps').is_suspended(id)
+  return deadline_ms <= (is_suspended and now_ms or math.max(due_ms, now_ms))
+end
+
 -- Describes the job that last took a key, or returns nil if that job has ended.
 --   holds_key    a call that is not debounced is its duplicate
 --   replaceable  it has not started, so a debounced call can give it new arguments
@@ -68,15 +79,7 @@ function unique.describe(id, key)
   local is_waiting = token and require('permits').is_waiting(id, token)
   local note = token and require('notes').read({id})[1]
   if note and note.cancel then return job end
-  if policy.deadline then
-    local due_ms, now_ms = require('delayed').due_ms(id), require('clock').ms
-    -- A job that was claimed and is not delayed may be running, and then its deadline no longer applies.
-    local may_be_running = token and not due_ms and not is_waiting
-    -- A signal can resume a suspended job before its due time.
-    local is_timed = due_ms and not is_waiting and not (token and require('steps').is_suspended(id))
-    local start_ms = is_timed and math.max(due_ms, now_ms) or now_ms
-    if not may_be_running and policy.deadline <= start_ms then return job end
-  end
+  if policy.deadline and misses_deadline(id, token, policy.deadline, is_waiting) then return job end
   job.holds_key = not (token and policy.start)
   job.replaceable = not token
     or is_waiting and note.forgiven == tonumber(token) and redis.call('HEXISTS', K.checkpoints, id) == 0

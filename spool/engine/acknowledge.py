@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from batchq.core.gates import Admission
 from batchq.core.record import MAX_INTEGER
@@ -16,6 +16,16 @@ from batchq.spool.engine.outcomes import Parked, Superseded, Unsuccessful
 from batchq.spool.engine.records import JobColumns, JobRecord
 
 Job = TypeVar("Job", bound=JobColumns)
+
+
+class _Unfinished(NamedTuple):
+    """A job that has not completed, with what its limiters knew of it."""
+
+    job: JobRecord
+    outcome: Unsuccessful
+    #: It was released, and had a record at the limiters.
+    is_limited: bool = False
+    is_behind_circuit: bool = False
 
 
 def _verify(held: Iterable[Job], claims: Iterable[Claim]) -> list[Job | None]:
@@ -39,9 +49,7 @@ def acknowledge(
     codes = [ResultCode.OK] * len(reported)
     completed: list[JobColumns] = []
     with_details: dict[str, Completed] = {}
-    unsuccessful: dict[int, tuple[JobRecord, Unsuccessful]] = {}
-    behind_circuit: set[int] = set()
-    limited: set[int] = set()
+    unsuccessful: dict[int, _Unfinished] = {}
     for position, job in enumerate(_verify(held, [outcome.claim for outcome in reported])):
         outcome = reported[position]
         if job is None:
@@ -56,24 +64,38 @@ def acknowledge(
                 with_details[job.id] = outcome
         else:
             assert isinstance(job, JobRecord)
-            if has_permits and isinstance(outcome, Released) and permits.read(tx, job.id):
-                limited.add(job.seq)
-            if has_permits and (probe := limiter.release(tx, outcome, is_cancelled=bool(job.cancel))):
-                behind_circuit.add(position)
-                if not probe.uses_attempt and not sequences.holds_back(tx, job.seq):
-                    assert isinstance(outcome, Retried)
-                    outcome = _forgive(tx, job, outcome, probe.circuit)
-            unsuccessful[position] = job, outcome
+            unsuccessful[position] = _release_permits(tx, job, outcome) if has_permits else _Unfinished(job, outcome)
 
     tx.counters["n_active"] -= len(completed) + len(unsuccessful)
     if unsuccessful:
-        applied = outcomes.apply(tx, unsuccessful.values(), retention, on_dead=on_dead, limited=limited)
+        applied = _apply(tx, list(unsuccessful.values()), retention, on_dead=on_dead)
         for position, code in zip(unsuccessful, applied, strict=True):
-            is_behind_circuit = code is ResultCode.DEAD and position in behind_circuit
-            codes[position] = ResultCode.DEAD_BEHIND_CIRCUIT if is_behind_circuit else code
+            codes[position] = code
     finish.completed(tx, completed, with_details, retention)
     if has_permits:
         limiter.update(tx)
+    return codes
+
+
+def _release_permits(tx: QueueTransaction, job: JobRecord, outcome: Outcome) -> _Unfinished:
+    assert not isinstance(outcome, Completed)
+    is_limited = isinstance(outcome, Released) and bool(permits.read(tx, job.id))
+    probe = limiter.release(tx, outcome, is_cancelled=bool(job.cancel))
+    if probe and not probe.uses_attempt and not sequences.holds_back(tx, job.seq):
+        assert isinstance(outcome, Retried)
+        outcome = _forgive(tx, job, outcome, probe.circuit)
+    return _Unfinished(job, outcome, is_limited, is_behind_circuit=bool(probe))
+
+
+def _apply(
+    tx: QueueTransaction, unfinished: Sequence[_Unfinished], retention: RetentionPeriods, *, on_dead: bool
+) -> list[ResultCode]:
+    pairs = [(one.job, one.outcome) for one in unfinished]
+    limited = {one.job.seq for one in unfinished if one.is_limited}
+    codes = outcomes.apply(tx, pairs, retention, on_dead=on_dead, limited=limited)
+    for position, one in enumerate(unfinished):
+        if one.is_behind_circuit and codes[position] is ResultCode.DEAD:
+            codes[position] = ResultCode.DEAD_BEHIND_CIRCUIT
     return codes
 
 

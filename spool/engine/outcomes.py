@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
@@ -37,6 +38,19 @@ class _Effect(NamedTuple):
     due_ms: int | None = None
 
 
+@dataclass(slots=True)
+class _Moves:
+    """The jobs of one call, by their next state."""
+
+    #: The jobs whose records stay, including the dead ones.
+    kept: list[JobRecord] = field(default_factory=list)
+    #: Row ids with due times.
+    later: list[tuple[int, int]] = field(default_factory=list)
+    released: list[int] = field(default_factory=list)
+    cancelled: list[JobRecord] = field(default_factory=list)
+    dead: list[JobRecord] = field(default_factory=list)
+
+
 def apply(
     tx: QueueTransaction,
     outcomes: Iterable[tuple[JobRecord, Unsuccessful]],
@@ -49,37 +63,47 @@ def apply(
 
     `limited` has the row ids of the released jobs that had a record at the limiters.
     """
-    codes, kept, later, released, cancelled, dead = [], [], [], [], [], []
-    for job, outcome in outcomes:
-        is_cancelled = job.cancel or (isinstance(outcome, Snoozed) and outcome.is_cancelled)
-        error, reason, total, due_ms = _Effect() if is_cancelled else _count(tx, job, outcome)
-        if is_cancelled or isinstance(outcome, Superseded) or (reason is None and unique.is_replaced(tx, job)):
-            codes.append(ResultCode.CANCELLED if is_cancelled else ResultCode.SUPERSEDED)
-            cancelled.append(job)
-            continue
-        codes.append(ResultCode.OK if reason is None or isinstance(outcome, Buried) else ResultCode.DEAD)
-        kept.append(job)
-        if error or reason:
-            records.save_note(tx, job, error=error, reason=reason or "")
-        if reason is not None:
-            dead.append(job)
-            continue
-        if isinstance(outcome, Snoozed) and outcome.has_bad_arguments:
-            unique.give_up(tx, job)
-        if isinstance(outcome, Snoozed) and outcome.continuation:
-            steps.continue_as_new(tx, job, outcome.continuation)
-        if total:
-            tx.counters[total] += 1
-        if due_ms is None:
-            released.append(job.seq)
-        else:
-            later.append((job.seq, due_ms))
-    records.save_attempts(tx, kept)
-    delayed.add(tx, later)
-    ready.push_front(tx, released, before_woken=any(seq in limited for seq in released))
-    finish.discard(tx, cancelled, "cancelled", retention)
-    finish.dead(tx, dead, on_dead=on_dead)
+    moves = _Moves()
+    codes = [_route(tx, moves, job, outcome) for job, outcome in outcomes]
+    records.save_attempts(tx, moves.kept)
+    delayed.add(tx, moves.later)
+    ready.push_front(tx, moves.released, before_woken=any(seq in limited for seq in moves.released))
+    finish.discard(tx, moves.cancelled, "cancelled", retention)
+    finish.dead(tx, moves.dead, on_dead=on_dead)
     return codes
+
+
+def _route(tx: QueueTransaction, moves: _Moves, job: JobRecord, outcome: Unsuccessful) -> ResultCode:
+    """Decide whether a job is cancelled, dead, superseded or runs again, and add it to `moves`."""
+    if job.cancel or (isinstance(outcome, Snoozed) and outcome.is_cancelled):
+        moves.cancelled.append(job)
+        return ResultCode.CANCELLED
+    effect = _count(tx, job, outcome)
+    if isinstance(outcome, Superseded) or (effect.reason is None and unique.is_replaced(tx, job)):
+        moves.cancelled.append(job)
+        return ResultCode.SUPERSEDED
+    moves.kept.append(job)
+    if effect.error or effect.reason:
+        records.save_note(tx, job, error=effect.error, reason=effect.reason or "")
+    if effect.reason is not None:
+        moves.dead.append(job)
+        return ResultCode.OK if isinstance(outcome, Buried) else ResultCode.DEAD
+    _run_again(tx, moves, job, outcome, effect)
+    return ResultCode.OK
+
+
+def _run_again(tx: QueueTransaction, moves: _Moves, job: JobRecord, outcome: Unsuccessful, effect: _Effect) -> None:
+    if isinstance(outcome, Snoozed):
+        if outcome.has_bad_arguments:
+            unique.give_up(tx, job)
+        if outcome.continuation:
+            steps.continue_as_new(tx, job, outcome.continuation)
+    if effect.total:
+        tx.counters[effect.total] += 1
+    if effect.due_ms is None:
+        moves.released.append(job.seq)
+    else:
+        moves.later.append((job.seq, effect.due_ms))
 
 
 def _count(tx: QueueTransaction, job: JobRecord, outcome: Unsuccessful) -> _Effect:

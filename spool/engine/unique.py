@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from batchq.core.record import PolicyRow
 from batchq.core.states import State
 from batchq.spool.engine import checkpoints, delayed, permits, records, steps
 from batchq.spool.engine.database import QueueTransaction
@@ -52,21 +53,34 @@ def _describe(tx: QueueTransaction, job_id: str, key: str) -> Taker | None:
     if state in (State.DEAD, State.COMPLETED) or (policy := job.policy()) is None or policy.key != key:
         return None
     taker = Taker(job_id, policy.fields.get("called"))
-    permit = permits.read(tx, job_id) if job.attempts else None
-    is_waiting = permit is not None and permit.state != permits.ADMITTED and permit.token == job.attempts
-    # Redis cannot tell a job that is pending again from a running one, whose deadline no longer applies.
-    is_timed = state is State.DELAYED and not is_waiting and isinstance(job.at, int) and job.at != delayed.BLOCKED
-    may_be_running = job.attempts and not is_timed and not is_waiting
-    # A signal can resume a suspended job before its due time.
-    is_suspended = is_timed and job.attempts and policy.expires and steps.waits_for(tx, job) is not None
-    start_ms = max(job.at, tx.now) if is_timed and not is_suspended else tx.now
-    if job.cancel or (not may_be_running and policy.is_overdue(start_ms)):
+    is_waiting = _waits_for_limiter(tx, job)
+    if job.cancel or _misses_deadline(tx, job, state, policy, is_waiting=is_waiting):
         return taker
     taker.holds_key = not (job.attempts and "start" in policy.fields)
     taker.is_replaceable = not job.attempts or (
         is_waiting and job.forgiven == job.attempts and not checkpoints.exists(tx, job_id)
     )
     return taker
+
+
+def _waits_for_limiter(tx: QueueTransaction, job: JobRecord) -> bool:
+    permit = permits.read(tx, job.id) if job.attempts else None
+    return permit is not None and permit.state != permits.ADMITTED and permit.token == job.attempts
+
+
+def _misses_deadline(
+    tx: QueueTransaction, job: JobRecord, state: State, policy: PolicyRow, *, is_waiting: bool
+) -> bool:
+    """Return whether a job is known not to start before its deadline."""
+    if is_waiting:
+        return policy.is_overdue(tx.now)
+    has_due_time = state is State.DELAYED and isinstance(job.at, int) and job.at != delayed.BLOCKED
+    if not has_due_time:
+        # Redis cannot tell a job that is pending again from a running one, whose deadline no longer applies.
+        return not job.attempts and policy.is_overdue(tx.now)
+    # A signal can resume a suspended job before its due time.
+    is_suspended = job.attempts and policy.expires and steps.waits_for(tx, job) is not None
+    return policy.is_overdue(tx.now if is_suspended else max(job.at, tx.now))
 
 
 def take(tx: QueueTransaction, ids_by_key: Mapping[str, str]) -> None:
