@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 from batchq.core.store import Store
 from batchq.core.workflows import AUDIT_MS, MAX_AUDIT_MS, STEP_BATCH
@@ -94,6 +95,16 @@ def _resolve_key(store: Store, queue: str, key: str, candidate: Graph | None = N
             return holder.id
 
 
+@dataclass(slots=True)
+class _Uncommitted:
+    """The events and the request that must be applied again if another process commits first."""
+
+    events: Sequence[WorkflowEvent]
+    request: Callable[[Graph], object] | None
+    #: See `Graph.apply`.
+    fan_outs: dict[tuple[int, int], FanOut] = field(default_factory=dict)
+
+
 def advance(
     store: Store,
     queue: str,
@@ -104,52 +115,64 @@ def advance(
     is_due: bool = False,
 ) -> Iterator[None]:
     """Apply events or a user's request, and continue until the workflow has to wait. Yields between calls."""
-    parsed: dict[tuple[int, int], FanOut] = {}
+    uncommitted = _Uncommitted(events, request)
     while True:
         record = WorkflowRecord(store, queue, workflow_id)
         try:
-            yield from record.fetch("sn", (event.step for event in events), "h", "x", "o")
-            if (header := record.header()) is None:
-                yield from record.delete()
-                return
-            if keys.is_key(record):
-                yield from keys.delete_if_free(record, header)
-                return
-            graph = Graph(record, header)
-            if record.raw("o"):
-                graph.operations = record.get("o", lambda stored: list(map(Operation._make, stored)))
-            is_idle = header.state == "submitting" or not (graph.operations or graph.has_tasks)
-            # Ask again, because the workflow may have been due for work that another process has since done.
-            if is_due and is_idle and record.storage.is_due(queue, workflow_id):
-                if header.state != "running":
-                    yield from record.delete()
-                    return
-                header.audits += 1
-                graph.schedule("audit", range(header.total))
-            if header.state == "submitting":
-                return
-            remaining = graph.apply(events, parsed)
-            if request is not None:
-                request(graph)
-            while graph.operations or graph.has_tasks or record.changed:
-                # Commit a request before any work, or a busy master would always commit first.
-                if not (graph.operations or request or remaining or record.is_full):
-                    yield from graph.work()
-                # A commit without changes would only make the other processes start again.
-                if record.changed or request or not graph.operations:
-                    _commit(graph, sync=request is not None)
-                events, request = remaining, None
-                yield
-                yield from _perform(graph)
-                if events:
-                    yield from record.fetch("sn", (event.step for event in events), "x")
-                remaining = graph.apply(events, parsed)
+            yield from _advance_record(record, uncommitted, is_due=is_due)
         except Conflict:
             yield
         except (TypeError, ValueError, LookupError) as error:
             raise record.damaged("one of its values") from error
         else:
             return
+
+
+def _advance_record(record: WorkflowRecord, uncommitted: _Uncommitted, *, is_due: bool) -> Iterator[None]:
+    """Read the record, and delete, audit or continue its workflow. Raises Conflict."""
+    yield from record.fetch("sn", (event.step for event in uncommitted.events), "h", "x", "o")
+    header = record.header()
+    if header is None:
+        yield from record.delete()
+        return
+    if keys.is_key(record):
+        yield from keys.delete_if_free(record, header)
+        return
+    graph = Graph(record, header)
+    if record.raw("o"):
+        graph.operations = record.get("o", lambda stored: list(map(Operation._make, stored)))
+    is_idle = header.state == "submitting" or not graph.is_busy
+    # Ask again, because the workflow may have been due for work that another process has since done.
+    if is_due and is_idle and record.storage.is_due(record.queue, record.id):
+        if header.state != "running":
+            yield from record.delete()
+            return
+        header.audits += 1
+        graph.schedule("audit", range(header.total))
+    if header.state != "submitting":
+        yield from _work_until_idle(graph, uncommitted)
+
+
+def _work_until_idle(graph: Graph, uncommitted: _Uncommitted) -> Iterator[None]:
+    record = graph.record
+    remaining = graph.apply(uncommitted.events, uncommitted.fan_outs)
+    if uncommitted.request is not None:
+        uncommitted.request(graph)
+    while graph.is_busy or record.changed:
+        has_request = uncommitted.request is not None
+        # Commit a request before any work, or a busy master would always commit first.
+        if not (graph.operations or has_request or remaining or record.is_full):
+            yield from graph.work()
+        # A commit without changes would only make the other processes start again.
+        if record.changed or has_request or not graph.operations:
+            _commit(graph, sync=has_request)
+        uncommitted.events = remaining
+        uncommitted.request = None
+        yield
+        yield from _perform(graph)
+        if remaining:
+            yield from record.fetch("sn", (event.step for event in remaining), "x")
+        remaining = graph.apply(remaining, uncommitted.fan_outs)
 
 
 def run(store: Store, queue: str, workflow_id: str, request: Callable[[Graph], object]) -> None:
@@ -168,9 +191,8 @@ def catch_up(store: Store, queue: str, workflow_id: str) -> None:
 def _commit(graph: Graph, *, notify: bool = False, is_new: bool = False, sync: bool = False) -> None:
     record, header = graph.record, graph.header
     graph.store_tasks()
-    is_busy = bool(graph.operations) or graph.has_tasks
-    if is_busy or header.counts["enqueued"]:
-        due_in_ms = 0 if is_busy else min(AUDIT_MS << min(header.audits, 10), MAX_AUDIT_MS)
+    if graph.is_busy or header.counts["enqueued"]:
+        due_in_ms = 0 if graph.is_busy else min(AUDIT_MS << min(header.audits, 10), MAX_AUDIT_MS)
         if header.state != "cancelled":
             header.state, header.ended_ms = "running", None
     else:

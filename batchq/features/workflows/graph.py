@@ -71,6 +71,10 @@ class Graph:
         return bool(self._tasks) or self.header.first_page < self.header.next_page
 
     @property
+    def is_busy(self) -> bool:
+        return bool(self.operations) or self.has_tasks
+
+    @property
     def is_full(self) -> bool:
         """Whether further changes should wait for the next commit."""
         return self.record.is_full or len(self._tasks) >= _MAX_NEW_TASKS
