@@ -8,7 +8,7 @@ from typing import NamedTuple
 from batchq.core.states import ResultCode
 from batchq.core.store import MAX_JOBS
 from batchq.job import Claim, Claims
-from batchq.spool.engine import damage, dead_calls, delayed, lease, overrides, promotion, ready
+from batchq.spool.engine import damage, dead_calls, delayed, lease, overrides, promotion, ready, records
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 
@@ -31,12 +31,16 @@ class Claimed(NamedTuple):
     has_dead_calls: bool = False
     #: The tags of the queue's overrides, one per line.
     tags: str | None = None
+    #: `Claim.last_error` by position, for the jobs that have one.
+    last_errors: Sequence[tuple[int, bytes]] = ()
 
     def as_claims(self, queue: str) -> Claims:
         claims = [
             Claim(queue, job_id, token, row, forgiven, crashes, lost, "", ready_ms)
             for job_id, token, row, forgiven, crashes, lost, ready_ms, _ in self.jobs
         ]
+        for position, entry in self.last_errors:
+            claims[position] = claims[position]._replace(last_error=entry)
         return Claims(self.code, tuple(claims), self.has_dead_calls, frozenset((self.tags or "").splitlines()))
 
 
@@ -65,4 +69,13 @@ def claim(tx: QueueTransaction, worker: str, want: int, held: int) -> Claimed:
     taken = ready.pop(tx, worker, want, damage.bury_damaged)
     if not taken and ready.count(tx):
         damage.bury_stateless(tx)
-    return Claimed(ResultCode.OK, taken, bool(calls), tags if taken else None)
+    return Claimed(ResultCode.OK, taken, bool(calls), tags if taken else None, _last_errors(tx, taken))
+
+
+def _last_errors(tx: QueueTransaction, jobs: Sequence[ready.Candidate]) -> list[tuple[int, bytes]]:
+    """Read the newest error of each job with a forgiven claim. A job that has a note comes with its row id."""
+    return [
+        (position, records.last_error(tx, seq))
+        for position, (_, _, _, forgiven, _, _, _, seq) in enumerate(jobs)
+        if forgiven and seq is not None
+    ]

@@ -135,6 +135,11 @@ def save_note(
         job.noted = 1
 
 
+def last_error(tx: QueueTransaction, seq: int) -> bytes:
+    row = tx.db.execute(_ERRORS, (seq,)).fetchone()
+    return bytes(row[0]).partition(b"\n")[0] if row else b""
+
+
 class ListStatement:
     """A statement about many values, run for a group at a time. `?1` is the queue and `{}` the list of values."""
 

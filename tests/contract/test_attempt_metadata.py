@@ -12,6 +12,7 @@ from batchq.core.states import ResultCode, State, unaccounted
 from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, Outcome, Released, Retried, Snoozed, pack_error
 from batchq.stores.redis.notes import part
+from batchq.worker.parking import Parking
 from tests.contract.failures import error_with_traceback, fail, redis_hash
 from tests.support.operations import Q, acknowledge_one, lost, put, read, recover, register_worker, take_all
 from tests.support.stores import Backend
@@ -231,3 +232,18 @@ def test_corrupt_job_data_does_not_affect_other_jobs(backend: Backend, corrupt: 
         assert store.purge(Q, State.DEAD, ["a", "b"]) == 2
     stats = store.stats(Q)
     assert unaccounted(stats.counts, stats.totals) == 0
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_claim_returns_the_parkings_of_its_job(store, clock, size):
+    register_worker(store)
+    put(store, NewJob("a", serialized_job(size)))
+    first_ms = store.now_ms()
+    for earlier in range(8):
+        [claim] = take_all(store)
+        now_ms = first_ms + 2000 * earlier
+        parking = Parking.read(claim.last_error, ready_ms=0, now_ms=now_ms)
+        assert parking == (first_ms, earlier)
+        entry = pack_error("UnknownHandler", "no", attempt=0, at_ms=now_ms, delay_ms=1000)
+        acknowledge_one(store, Snoozed(claim, 1000, parking.added_to(entry)))
+        clock.advance(2000)
