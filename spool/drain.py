@@ -89,6 +89,10 @@ class Drain(ABC):
         self.has_more = False
         #: Whether that limit was the number of directory entries.
         self.is_listing = False
+        #: If the latest run found the inbox locked by another process, when a file last entered or left work/.
+        self.changed_elsewhere_ns: int | None = None
+        #: The queues that have received jobs from this drain.
+        self.filled_queues: set[str] = set()
 
     def run(
         self,
@@ -106,6 +110,7 @@ class Drain(ABC):
         the next run.
         """
         self.has_more = self.is_listing = False
+        self.changed_elsewhere_ns = None
         with self._disk_errors():
             if self._clock.monotonic() >= self._tidy_at:
                 self._tidy_at = self._clock.monotonic() + _TIDY_INTERVAL_S
@@ -118,7 +123,13 @@ class Drain(ABC):
             with self._inbox.locked(entries) as is_locked:
                 if is_locked:
                     self._run_locked(run)
+                else:
+                    self.changed_elsewhere_ns = fs.changed_ns(self._inbox.layout.work)
             return Ingested(run.count["files"], run.count["jobs"], run.count["bad"])
+
+    def retry_now(self) -> None:
+        """Let the next run try every queue that has refused jobs."""
+        self._blocked = {queue: (0.0, error) for queue, (_, error) in self._blocked.items()}
 
     def announce_backlog(self) -> None:
         """After a run that stopped at a limit, tell producers to leave the forwarding to this process for a while."""
@@ -301,6 +312,7 @@ class Drain(ABC):
                 self._block(queue, error)
             for queue, result in outcomes:
                 if isinstance(result, Results):
+                    self.filled_queues.add(queue)
                     warn_of_cancelled_ids(queue, result)
                 if queue in self._blocked and queue not in refusing:
                     self._unblock(queue)

@@ -125,6 +125,16 @@ class Offline:
         self._due_at = 0.0
         #: Whether the offline spool is known to have no waiting jobs.
         self._is_empty = False
+        #: Whether the latest migration failed, or found the spool in use by another process.
+        self._is_stuck = False
+        #: The number of jobs that have been moved to Redis.
+        self.returned = 0
+
+    def may_return_jobs(self) -> bool:
+        """Return whether `drive` has more to do after an outage, and can do it."""
+        if self.pid is not None:
+            return True
+        return not (self._is_empty or self._is_stuck) and os.path.exists(self._spool.path)
 
     def drive(self, outage_since: float | None) -> None:
         """Do what is due, given the start of the current outage if there is one. Raises StoreUnavailable."""
@@ -139,6 +149,7 @@ class Offline:
             elif self.pid is not None:
                 self.stop()
             elif not self._is_empty and self._spool.exists:
+                self._is_stuck = True
                 self._with_lock(self._migrate)
         except (OSError, SpoolError) as error:
             self._due_at = now + _RETRY_S
@@ -186,6 +197,8 @@ class Offline:
                 for queue in spool.queues():
                     spool.resume(queue)
             self._is_empty = is_empty
+            self._is_stuck = False
         finally:
+            self.returned += moved
             if moved:
                 log.event("info", "offline_returned", path=self._spool.path, jobs=moved)

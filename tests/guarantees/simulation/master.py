@@ -14,6 +14,7 @@ from batchq.core.store import OutagePolicy
 from batchq.features.tasks import feature_tasks
 from batchq.master import leases, maintenance, pool
 from batchq.master.application import describe
+from batchq.master.inbox import InboxDrain
 from batchq.master.tasks import Access, TaskContext
 from batchq.stores import factory
 from batchq.stores.recovery import LEASE_EXPIRED, RecoverySettings, reap
@@ -90,7 +91,7 @@ class Master(Part):
         self._tasks = [
             access,
             self._reaper,
-            *([maintenance.InboxDrain(access, self._drain, sweep_s)] if self._drain else []),
+            *([InboxDrain(access, self._drain, sweep_s)] if self._drain else []),
             sweeper,
             expired,
             maintenance.Retention(access, queues, settings),
