@@ -6,7 +6,7 @@ import re
 import ssl
 from dataclasses import dataclass, field
 from typing import Any
-from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
 
 import redis
 from redis.connection import URL_QUERY_ARGUMENT_PARSERS, parse_url
@@ -70,24 +70,11 @@ def _parse(url: str) -> RedisUrl:
     scheme, _, topology = parts.scheme.partition("+")
     userinfo, at, hosts = netloc.rpartition("@")
     query = dict(parse_qsl(parts.query))
+    _check_path(parts, scheme, topology, has_user=bool(at))
     path, service, sentinel_options = parts.path, "", {}
-    if scheme == "unix":
-        if not path.strip("/"):
-            raise ConfigError("url: expected unix:///path/of.sock, found no path")
-    elif not at and "@" in parts.fragment + ("" if topology else path):
-        # An unescaped / or # in the password ended the host part early.
-        raise ConfigError(_FORM)
     if topology == "sentinel":
-        service, _, db = path.strip("/").partition("/")
-        if not service or not (db or "0").isdigit():
-            raise ConfigError(
-                "url: expected redis+sentinel://[user:password@]host:port,host:port/NAME[/db], "
-                "where NAME is the name given to `sentinel monitor`"
-            )
-        path = f"/{db}"
+        service, path = _split_service(path)
         sentinel_options = {key: query.pop(f"sentinel_{key}", None) for key in ("username", "password")}
-    elif topology == "cluster" and path.strip("/") not in ("", "0"):
-        raise ConfigError("url: expected no database; a cluster has only database 0")
     if scheme != "unix" and "db" not in query:
         # redis-py would silently use database 0 for a path that is not a number.
         query["db"] = str(int(unquote(path).strip("/") or 0))
@@ -98,15 +85,42 @@ def _parse(url: str) -> RedisUrl:
         if topology and "host" not in server:
             raise ConfigError(f"{_FORM}; separate hosts with commas")
         if scheme != "unix":
-            default_port = 26379 if topology == "sentinel" else 6379
-            # Hosts in a list are not percent-decoded, which would change their address in fallback files.
-            name = urlsplit(f"//{host}").hostname if topology else server.get("host")
-            addresses.append((name or "localhost", server.get("port") or default_port))
+            addresses.append(_address(host, server, topology))
     options = _query_options(query, tls=scheme == "rediss")
     options |= {key: server[key] for key in ("username", "password", "path") if key in server}
     _set_credential_provider(options)
     sentinel_options |= {key: value for key, value in options.items() if key.startswith(("ssl_", "client_name"))}
     return RedisUrl(topology, addresses, scheme == "rediss", options, service, sentinel_options)
+
+
+def _check_path(parts: SplitResult, scheme: str, topology: str, *, has_user: bool) -> None:
+    if scheme == "unix":
+        if not parts.path.strip("/"):
+            raise ConfigError("url: expected unix:///path/of.sock, found no path")
+    elif not has_user and "@" in parts.fragment + ("" if topology else parts.path):
+        # An unescaped / or # in the password ended the host part early.
+        raise ConfigError(_FORM)
+    if topology == "cluster" and parts.path.strip("/") not in ("", "0"):
+        raise ConfigError("url: expected no database; a cluster has only database 0")
+
+
+def _split_service(path: str) -> tuple[str, str]:
+    """Return the service in the path of a Sentinel URL, and the rest of the path."""
+    service, _, db = path.strip("/").partition("/")
+    if not service or not (db or "0").isdigit():
+        raise ConfigError(
+            "url: expected redis+sentinel://[user:password@]host:port,host:port/NAME[/db], "
+            "where NAME is the name given to `sentinel monitor`"
+        )
+    return service, f"/{db}"
+
+
+def _address(host: str, server: dict[str, Any], topology: str) -> tuple[str, int]:
+    """Return the name and port of one host. `server` is what redis-py has parsed from it."""
+    default_port = 26379 if topology == "sentinel" else 6379
+    # Hosts in a list are not percent-decoded, which would change their address in fallback files.
+    name = urlsplit(f"//{host}").hostname if topology else server.get("host")
+    return name or "localhost", server.get("port") or default_port
 
 
 def _query_options(query: dict[str, str], *, tls: bool) -> dict[str, Any]:
