@@ -74,17 +74,9 @@ def jobs(
     batchq jobs --due 1h                  what is due in the next hour
     batchq jobs --state pending -n 1      the oldest job of each priority
     """
-    if newest and (by or state not in (None, "dead")):
-        raise click.UsageError("--newest lists dead jobs, so it cannot be combined with --by or another state")
-    what = chosen.what
-    if newest:
-        state = "dead"
-    elif state is None and (
-        what.due_ms is not None or what.suspended or what.status or what.waits_for or by == "status"
-    ):
-        state = "delayed"
-    elif state is None and by:
-        chosen = chosen._replace(what=replace(what, suspended=False))
+    state = _implied_state(state, by, chosen, newest=newest)
+    if state is None and by:
+        chosen = chosen._replace(what=replace(chosen.what, suspended=False))
     handlers = "read" if by and by.startswith("arg:") else chosen.handlers
     with open_app(url, prefix, only_look=True, handlers=handlers) as app:
         chosen.note_unknown(app)
@@ -102,6 +94,20 @@ def jobs(
             say(f"batchq: no {f'{state} ' if state else ''}job{chosen}")
         if chosen.what.search:
             note_named(app, chosen.what.search, scan.queues)
+
+
+def _implied_state(state: str | None, by: str | None, chosen: JobFilterOptions, *, newest: bool) -> str | None:
+    """Return the one state that the options can match, or None if there are several."""
+    if newest:
+        if by or state not in (None, "dead"):
+            raise click.UsageError("--newest lists dead jobs, so it cannot be combined with --by or another state")
+        return "dead"
+    if state is not None:
+        return state
+    what = chosen.what
+    if what.due_ms is not None or what.suspended or what.status or what.waits_for or by == "status":
+        return "delayed"
+    return None
 
 
 def note_named(app: App, text: str, queues: Sequence[str]) -> None:

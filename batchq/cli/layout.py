@@ -38,33 +38,62 @@ class Layout(NamedTuple):
 
 def lay_out(columns: Sequence[Column], needed: Sequence[int], line_width: int) -> Layout:
     """Fit the columns into a line. `needed` has the width of each column's longest cell or title."""
-    widths = {at: width for at, width in enumerate(needed) if width and not columns[at].optional}
-    moved: list[int] = []
-    shrunk: list[int] = []
+    line = _Line(columns, needed, line_width)
+    line.make_room()
+    line.restore_first_column()
+    line.add_optional_columns()
+    line.share_free_space()
+    return Layout(dict(sorted(line.widths.items())), sorted(line.moved))
 
-    def free() -> int:
-        return line_width - sum(widths.values()) - GAP * (len(widths) - 1)
 
-    def is_text(at: int) -> bool:
-        return not columns[at].right and (not columns[at].fixed or needed[at] > line_width * 2 // 3)
+class _Line:
+    """A layout in progress. It starts with every required column at its full width."""
 
-    for at in sorted(filter(is_text, widths), key=lambda at: (-needed[at], -at)):
-        if free() >= 0:
-            break
-        if at == 0 or columns[at].wrap:
-            widths[at] = min(needed[at], max(columns[at].min_width, len(columns[at].title)))
-            shrunk.append(at)
-        else:
-            del widths[at]
-            moved.append(at)
-    while free() < 0 and len(widths) > 1:
-        moved.append(widths.popitem()[0])
-    if 0 in shrunk and not columns[0].wrap:
-        widths[0] = min(needed[0], widths[0] + free())
-    for _, at in sorted(((column.optional, at) for at, column in enumerate(columns) if column.optional), reverse=True):
-        if len(moved) > 1 or needed[at] + GAP > free():
-            break
-        widths[at] = needed[at]
-    while free() > 0 and (narrow := [at for at in shrunk if at in widths and widths[at] < needed[at]]):
-        widths[min(narrow, key=widths.__getitem__)] += 1
-    return Layout(dict(sorted(widths.items())), sorted(moved))
+    def __init__(self, columns: Sequence[Column], needed: Sequence[int], width: int) -> None:
+        self._columns = columns
+        self._needed = needed
+        self._width = width
+        self._shrunk: list[int] = []
+        self.widths = {at: cell for at, cell in enumerate(needed) if cell and not columns[at].optional}
+        self.moved: list[int] = []
+
+    def _free(self) -> int:
+        return self._width - sum(self.widths.values()) - GAP * (len(self.widths) - 1)
+
+    def _is_text(self, at: int) -> bool:
+        column = self._columns[at]
+        return not column.right and (not column.fixed or self._needed[at] > self._width * 2 // 3)
+
+    def make_room(self) -> None:
+        """Shrink or move the text columns, widest first. If that is not enough, move the last columns."""
+        for at in sorted(filter(self._is_text, self.widths), key=lambda at: (-self._needed[at], -at)):
+            if self._free() >= 0:
+                break
+            column = self._columns[at]
+            if at == 0 or column.wrap:
+                self.widths[at] = min(self._needed[at], max(column.min_width, len(column.title)))
+                self._shrunk.append(at)
+            else:
+                del self.widths[at]
+                self.moved.append(at)
+        while self._free() < 0 and len(self.widths) > 1:
+            self.moved.append(self.widths.popitem()[0])
+
+    def restore_first_column(self) -> None:
+        if 0 in self._shrunk and not self._columns[0].wrap:
+            self.widths[0] = min(self._needed[0], self.widths[0] + self._free())
+
+    def add_optional_columns(self) -> None:
+        optional = [(column.optional, at) for at, column in enumerate(self._columns) if column.optional]
+        for _, at in sorted(optional, reverse=True):
+            if len(self.moved) > 1 or self._needed[at] + GAP > self._free():
+                break
+            self.widths[at] = self._needed[at]
+
+    def share_free_space(self) -> None:
+        """Widen the shrunk columns, narrowest first."""
+        while self._free() > 0:
+            narrow = [at for at in self._shrunk if at in self.widths and self.widths[at] < self._needed[at]]
+            if not narrow:
+                break
+            self.widths[min(narrow, key=self.widths.__getitem__)] += 1

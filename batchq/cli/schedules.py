@@ -11,6 +11,7 @@ import click
 from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, clean, json_line, span, write
 from batchq.cli.params import open_app, takes_json, takes_limit, takes_queue, takes_store
+from batchq.core.store import Store
 from batchq.features.schedules.queries import (
     ScheduleInfo,
     UnknownSchedule,
@@ -79,11 +80,7 @@ def schedules(
             if action == "show" and not found:
                 raise UnknownSchedule(name)
         else:
-            start = name or ""
-            found = [] if after else [one for one in list_schedules(app.store, queue) if one.name.startswith(start)]
-            stored = list_stored(app.store, start, queue, after)
-            found += islice(stored, limit or None)
-            has_more = next(stored, None) is not None
+            found, has_more = _page(app.store, name or "", queue, after, limit)
         now_ms = app.store.now_ms()
     if as_json:
         for one in found:
@@ -95,13 +92,25 @@ def schedules(
         if action == "show":
             _runs(found, now_ms)
     flush()
+    _say_notes(found, has_more=has_more)
+    if not found and action not in _ACTIONS:
+        say("batchq: no schedules. A declared one appears once a master has loaded it.")
+
+
+def _page(store: Store, start: str, queue: str | None, after: str, limit: int) -> tuple[list[ScheduleInfo], bool]:
+    """Return a page of the list, and whether another follows. The first page has all declared schedules."""
+    found = [] if after else [one for one in list_schedules(store, queue) if one.name.startswith(start)]
+    stored = list_stored(store, start, queue, after)
+    found += islice(stored, limit or None)
+    return found, next(stored, None) is not None
+
+
+def _say_notes(found: Sequence[ScheduleInfo], *, has_more: bool) -> None:
     for one in found:
         if one.error:
             say(clean(f"batchq: schedule {one.name!r} cannot run: {one.error}"))
     if has_more:
         say(clean(f"batchq: there are more; continue with --after={shlex.quote(found[-1].name)}"))
-    if not found and action not in _ACTIONS:
-        say("batchq: no schedules. A declared one appears once a master has loaded it.")
 
 
 def _timing(one: ScheduleInfo) -> str:
