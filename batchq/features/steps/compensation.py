@@ -14,7 +14,7 @@ be a heartbeat that never ends. If it is cancelled with its group, that takes ef
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
@@ -301,9 +301,9 @@ class Compensation:
         def end() -> None:
             if join.done():
                 return
-            failed = ((one, error) for one in joined if (error := _error_of(one)) is not None)
-            if errors := [error for one, error in failed if one in self.tasks or ends_as_cancelled(error)]:
-                set_exception(min(errors, key=ends_as_cancelled))
+            error = self._error_to_raise(joined)
+            if error is not None:
+                set_exception(error)
             elif outcomes:
                 outcomes[0]()
             else:
@@ -325,6 +325,15 @@ class Compensation:
             task.add_done_callback(on_done)
         if unfinished & self._bystanders:
             self._start_watchdog()
+
+    def _error_to_raise(self, joined: Iterable[Task]) -> BaseException | None:
+        """Return the first failure of a compensating task, or else the first cancellation of any joined task."""
+        errors = []
+        for task in joined:
+            error = _error_of(task)
+            if error is not None and (task in self.tasks or ends_as_cancelled(error)):
+                errors.append(error)
+        return min(errors, key=ends_as_cancelled, default=None)
 
 
 def _error_of(task: Task) -> BaseException | None:
