@@ -381,34 +381,58 @@ class Map:
 
     def _collect(self, store: Store) -> None:
         """Read and delete ended jobs. The batch tells how many there are, and they are mostly the oldest."""
-        batch, n_sent = store.batch(self.queue, self._id), self._n_ended + len(self._in_flight)
+        before = self._n_ended
+        expected = self._count_ended(store)
+        for ids in self._oldest_ids(expected):
+            self._take_results(store, ids)
+        # Whole jobs are read only if some have died or been deleted.
+        for ids in self._oldest_ids(expected):
+            self._take_jobs(store, ids)
+        self._record_pace(self._n_ended - before)
+
+    def _count_ended(self, store: Store) -> int:
+        """Return how many of the map's jobs may have ended. Raises ResultGone."""
+        batch = store.batch(self.queue, self._id)
+        n_sent = self._n_ended + len(self._in_flight)
         # A batch that counts fewer jobs than were sent has lost writes.
         if batch is None or batch.total < n_sent:
             raise self._gone()
-        before, ended, unread = self._n_ended, batch.total - batch.pending, iter(list(self._in_flight))
         if self._now() >= self._read_all_at:
             # After lost writes, the batch may count a job as unfinished whose result has already been read.
-            ended = n_sent
-        while self._n_ended < ended and (ids := list(islice(unread, ended - self._n_ended + self._slots))):
-            if results := store.monitor().results(self.queue, ids):
-                self._end(results)
-                store.purge(self.queue, State.COMPLETED, list(results))
-        # Whole jobs are read only if some have died or been deleted.
+            return n_sent
+        return batch.total - batch.pending
+
+    def _oldest_ids(self, expected: int) -> Iterator[list[str]]:
+        """Yield slices of the jobs in flight, until the map has collected `expected` jobs in all."""
         unread = iter(list(self._in_flight))
-        while self._n_ended < ended and (ids := list(islice(unread, ended - self._n_ended + self._slots))):
-            jobs = {job.id: job for job in store.monitor().read(self.queue, ids)}
-            if len(jobs) < len(ids) and not self._renew(store):
-                raise self._gone()
-            states = (State.COMPLETED, State.DEAD)
-            self._end({one: jobs.get(one) for one in ids if one not in jobs or jobs[one].state in states})
-            for state in states:
-                if finished := [job.id for job in jobs.values() if job.state is state]:
-                    store.purge(self.queue, state, finished)
+        while self._n_ended < expected:
+            ids = list(islice(unread, expected - self._n_ended + self._slots))
+            if not ids:
+                return
+            yield ids
+
+    def _take_results(self, store: Store, ids: list[str]) -> None:
+        if results := store.monitor().results(self.queue, ids):
+            self._end(results)
+            store.purge(self.queue, State.COMPLETED, list(results))
+
+    def _take_jobs(self, store: Store, ids: list[str]) -> None:
+        jobs = {job.id: job for job in store.monitor().read(self.queue, ids)}
+        if len(jobs) < len(ids) and not self._renew(store):
+            raise self._gone()
+        states = (State.COMPLETED, State.DEAD)
+        self._end({one: jobs.get(one) for one in ids if one not in jobs or jobs[one].state in states})
+        for state in states:
+            if finished := [job.id for job in jobs.values() if job.state is state]:
+                store.purge(self.queue, state, finished)
+
+    def _record_pace(self, collected: int) -> None:
         now = self._now()
-        if self._n_ended > before or now >= self._read_all_at:
+        if collected or now >= self._read_all_at:
             self._read_all_at = now + READ_ALL_S
-        latest = (self._n_ended - before) / max(now - self._collected_at, FIRST_WAIT_S)
-        self._jobs_per_s, self._collected_at = (self._jobs_per_s + latest) / 2, now
+        latest = collected / max(now - self._collected_at, FIRST_WAIT_S)
+        self._jobs_per_s = (self._jobs_per_s + latest) / 2
+        self._collected_at = now
 
     def _end(self, ended: Mapping[str, bytes | Job | None]) -> None:
         for job_id, one in ended.items():
