@@ -11,7 +11,7 @@ from batchq.core.chunks import chunked
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, PROMOTE_LIMIT, Store
 from batchq.features import listeners
-from batchq.stores import removals
+from batchq.stores import dead_rows, removals
 
 #: The most jobs that one slice of `delete_old` deletes.
 DELETE_LIMIT = 200
@@ -74,17 +74,27 @@ def delete_old(store: Store, queue: str, *, dead_keep_ms: int, dead_limit: int) 
         yield 0
 
 
+def _halting(store: Store, queue: str, dead_ids: list[str]) -> list[str]:
+    """Return the jobs that halt their sequences. Deleting one would silently let its sequence continue."""
+    members = store.monitor().memberships(queue, dead_ids) if dead_ids else {}
+    return [job_id for job_id, member in members.items() if member.is_halted]
+
+
 def _delete(store: Store, queue: str, state: State, cutoff_ms: int, keep: float = inf) -> Iterator[int]:
     """Delete the jobs in a state whose time is at most `cutoff_ms`, and the oldest beyond a total of `keep`."""
     kept, last_kept = 0, ""
+    imports: set[str] = set()
     while True:
         first, total = store.first_ended(queue, state, DELETE_LIMIT, last_kept)
         old = [job_id for n, (job_id, at_ms) in enumerate(first, kept) if at_ms <= cutoff_ms or total - n > keep]
-        # Deleting a job that halts its sequence would silently let the sequence continue.
-        members = store.monitor().memberships(queue, old) if old and state is State.DEAD else {}
-        halted = [job_id for job_id, member in members.items() if member.is_halted]
+        halted = _halting(store, queue, old) if state is State.DEAD else []
         ids = [job_id for job_id in old if job_id not in halted]
+        ended_ms = dict(first)
+        imports |= dead_rows.imports_of(store, queue, [job_id for job_id in ids if ended_ms[job_id] > cutoff_ms])
+        imports = dead_rows.remember(store, imports)
         deleted = store.purge(queue, state, ids) if ids else 0
+        # A full store may have room now.
+        imports = dead_rows.remember(store, imports)
         if halted:
             kept, last_kept = kept + len(halted), halted[-1]
         yield deleted

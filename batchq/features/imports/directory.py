@@ -3,7 +3,7 @@
 - "state": the `ImportState` of the last import of a source by a handler.
 - "record": the queue and id of the import that the last file of a name began or corrected.
 - "snoozed": the source of the import at which a job was snoozed.
-- "waiting": the earlier imports whose waiting rows an import has left out. See `removals`.
+- "waiting": the earlier imports whose waiting or dead rows an import has left out. See `removals`.
 - "cancelled": a mark on a cancelled import, which outlasts its record. It has no owner.
 - "held": a short-lived mark on a worker whose import waits for a full queue. It has no owner; see `Starvation`.
 """

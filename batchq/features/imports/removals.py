@@ -1,6 +1,6 @@
 """Finds out whether rows that the digests show as enqueued were removed from the store before they ran.
 
-An import of changed rows leaves out rows that are still waiting in earlier imports. It lists those imports in the
+An import of changed rows leaves out rows that are waiting or dead in earlier imports. It lists those imports in the
 directory, so that the next comparison checks them too.
 """
 
@@ -13,6 +13,7 @@ from batchq.core.store import RetentionPeriods, Store
 from batchq.features.imports.directory import Directory
 from batchq.features.imports.reports.queries import ImportStats, find_generation, was_cancelled
 from batchq.features.imports.state import ImportState, import_id
+from batchq.stores import dead_rows
 
 
 class EarlierImport(NamedTuple):
@@ -29,6 +30,8 @@ class Removals:
     is_lost: bool = False
     #: The id of an import with cancelled or purged jobs.
     cancelled_id: str = ""
+    #: The id of an import with dead jobs that `dead_limit` has deleted.
+    over_limit_id: str = ""
     #: Whether the counts of an import have expired, and its queue has had jobs removed that may have been its own.
     is_possible: bool = False
     #: The imports whose rows can still be removed.
@@ -41,18 +44,26 @@ class Removals:
             return "the store no longer knows the last import, so its rows may not have run"
         if self.cancelled_id:
             return f"jobs of the import {self.cancelled_id} were cancelled or purged"
+        if self.over_limit_id:
+            return f"dead jobs of the import {self.over_limit_id} were deleted by dead_limit"
         return ""
 
     def check(self, store: Store, earlier: EarlierImport, stats: ImportStats | None) -> None:
+        earlier_id = import_id(earlier.lane) if stats is None else stats.id
+        if dead_rows.were_deleted(store, earlier_id):
+            self.over_limit_id = earlier_id
         if stats is None:
-            if was_cancelled(store, import_id(earlier.lane)):
-                self.cancelled_id = import_id(earlier.lane)
+            if was_cancelled(store, earlier_id):
+                self.cancelled_id = earlier_id
             for queue, totals in earlier.baseline.items():
                 self.is_possible |= _count_removed(store.stats(queue).totals) > _count_removed(totals)
         elif stats.cancelled > 0 or stats.state == "cancelled":
             self.cancelled_id = stats.id
         elif stats.waiting:
             self.waiting.append(earlier)
+        elif stats.dead:
+            # Its jobs have ended, so later cancellations in its queue are no reason for a warning.
+            self.waiting.append(earlier._replace(baseline={}))
 
 
 def find_removals(directory: Directory, last: ImportState, stats: ImportStats | None, *, is_lost: bool) -> Removals:

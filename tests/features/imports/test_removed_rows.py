@@ -3,6 +3,8 @@
 import pytest
 
 from batchq.core.clock import SYSTEM
+from batchq.errors import StoreFull
+from batchq.stores.maintenance import delete_old
 from tests.features.imports.helpers import OPTIONS, load, lose_data, purge, work
 from tests.support.servers import flavours
 
@@ -71,3 +73,54 @@ def test_correction_warns_once_a_later_file_was_imported(spool, flags):
     assert "no longer the last" not in spool.run("import", "failed.csv", *OPTIONS).err
     export(spool, 3, *flags)
     assert "no longer the last" in spool.run("import", "failed.csv", *OPTIONS).err
+
+
+def export_with_dead_rows(place, rows):
+    text = "id,qty,state\n" + "".join(f"{n},1,{'bad' if n < 2 else 'ok'}\n" for n in range(rows))
+    done = place.imported(place.write("in.csv", text), *OPTIONS, "--only-changed")
+    work(place)
+    return done
+
+
+def delete_dead(place, *, keep_ms=86_400_000, limit=1):
+    assert sum(delete_old(place.store, "default", dead_keep_ms=keep_ms, dead_limit=limit))
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("earlier", [[3], [6], [3, 4, 5]], ids=["changed file", "same file", "older import"])
+def test_rows_that_dead_limit_has_deleted_run_again(place, earlier):
+    first, *_ = [export_with_dead_rows(place, rows) for rows in earlier]
+    delete_dead(place)
+    done = export_with_dead_rows(place, 6)
+    assert done["enqueued"] == 6
+    assert f"dead jobs of the import {first['import']} were deleted by dead_limit" in done["err"]
+    assert export_with_dead_rows(place, 7)["enqueued"] == 1
+
+
+def test_dead_limit_is_remembered_after_the_counts_expire(spool, monkeypatch):
+    export_with_dead_rows(spool, 3)
+    delete_dead(spool, limit=0)
+    expire(spool, monkeypatch)
+    assert export_with_dead_rows(spool, 4)["enqueued"] == 4
+
+
+def test_dead_limit_makes_room_in_a_full_store_and_is_remembered(spool, monkeypatch):
+    export_with_dead_rows(spool, 3)
+    save = type(spool.store).save_last_import
+
+    def save_unless_full(store, *args):
+        if store.stats("default").counts["dead"] == 2:
+            raise StoreFull("full")
+        save(store, *args)
+
+    monkeypatch.setattr(type(spool.store), "save_last_import", save_unless_full)
+    delete_dead(spool)
+    assert export_with_dead_rows(spool, 4)["enqueued"] == 4
+
+
+def test_dead_rows_that_have_expired_are_left_out_with_a_warning(place):
+    export_with_dead_rows(place, 3)
+    delete_dead(place, keep_ms=-60_000)
+    done = export_with_dead_rows(place, 4)
+    assert done["enqueued"] == 1
+    assert "2 dead rows of the last import have been deleted" in done["err"]
