@@ -71,7 +71,10 @@ def _act_on_import(
     if cancel:
         say(f"batchq: cancelled {cancel_import(app.store, found)} jobs")
     key = found.queue, found.id
-    is_clean = not follow or wait(app.producer, [key], {}, choose_display(as_json=as_json), as_json=as_json)
+    is_clean = True
+    if follow:
+        display = choose_display(as_json=as_json)
+        is_clean = wait(app.producer, [key], {}, display, as_json=as_json, needs_results=results is not None)
     found = find_import(app.store, import_id, [found.queue]) or found
     if as_json and not follow:
         json_line(describe(found))

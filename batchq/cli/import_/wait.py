@@ -11,6 +11,7 @@ from batchq.client.diagnosis import Diagnosis, sample_queue
 from batchq.client.producer import Producer
 from batchq.core.store import Store
 from batchq.errors import StoreDenied, StoreUnavailable
+from batchq.features.batches.missing_results import ExpiryWatch
 from batchq.features.imports.reports.queries import ImportStats, read_import, sample_jobs
 from batchq.job import Job
 
@@ -24,11 +25,17 @@ Totals = Mapping[str, dict[str, int]]
 
 
 def wait(
-    producer: Producer, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines, *, as_json: bool
+    producer: Producer,
+    records: Sequence[tuple[str, str]],
+    baseline: Totals,
+    listener: Lines,
+    *,
+    as_json: bool,
+    needs_results: bool,
 ) -> bool:
     """Wait for the imports and for the queues in `baseline`, and print their counts. Return whether all went well."""
     try:
-        imports, queues = _poll(producer, records, baseline, listener)
+        imports, queues = _poll(producer, records, baseline, listener, needs_results=needs_results)
     finally:
         listener.close()
     for one in imports:
@@ -48,11 +55,12 @@ def wait(
 
 
 def _poll(
-    producer: Producer, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines
+    producer: Producer, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines, *, needs_results: bool
 ) -> tuple[list[ImportStats], Totals]:
     store = producer.store
     imports: list[ImportStats] = []
     reported: set[str] = set()
+    watches = {key[1]: ExpiryWatch(lambda batch, why: listener.warn(f"{batch.id}: {why}")) for key in records}
 
     def sample() -> list[Job]:
         return sample_jobs(store, imports) or [job for queue in baseline for job in sample_queue(store, queue)]
@@ -79,6 +87,8 @@ def _poll(
                 report_once(
                     "others", f"waiting for {others} other jobs in the queue. --follow would not wait for them."
                 )
+            for one in imports:
+                watches[one.id].check(producer, one.batches, needs_all=needs_results)
             diagnosis.warn_if_due()
             reported.discard("unavailable")
         except StoreDenied:

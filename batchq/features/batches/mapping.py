@@ -480,7 +480,7 @@ class Map:
                 yield registry.result_of(job)
             else:
                 error = (
-                    ResultGone(f"job {job_id}: it was cancelled or purged")
+                    ResultGone(f"job {job_id}: it was cancelled or purged, or its result was not read for 7 days")
                     if job is None
                     else JobDead(job)._for_caller(self.producer)
                 )

@@ -1,0 +1,113 @@
+"""Imports that outlast their idempotency keys or their results."""
+
+import asyncio
+
+import pytest
+
+from batchq import App
+from batchq.core.clock import SYSTEM
+from batchq.core.states import State
+from batchq.job import Completed
+from tests.features.imports.helpers import OPTIONS, load, ndjson
+from tests.support.imports import interrupt, on
+
+ROWS = "id,qty\n" + "".join(f"{n},1\n" for n in range(1000))
+
+
+@pytest.fixture
+def set_day(monkeypatch):
+    """Set this host's clock, which is also that of a spool."""
+    now_us = SYSTEM.now_us
+    return lambda day: monkeypatch.setattr(type(SYSTEM), "now_us", lambda _: now_us() + day * 86_400_000_000)
+
+
+def load_until_full(place, limit, *flags):
+    with on("full", interrupt):
+        load(place, ROWS, "--max-pending", str(limit), *flags)
+
+
+@pytest.mark.parametrize("host", [(), ("--state-dir", "other")])
+def test_resuming_without_progress_does_not_extend_the_time_to_resume(place, set_day, host):
+    for day in 0, 5:
+        set_day(day)
+        load_until_full(place, 500)
+    set_day(9)
+    load(place, ROWS, *host).refused(2, "too long ago")
+    assert len(place.jobs()) == 480
+
+
+@pytest.mark.parametrize("host", [(), ("--state-dir", "other")])
+def test_progress_extends_the_time_to_resume(spool, set_day, host):
+    load_until_full(spool, 500)
+    set_day(5)
+    load_until_full(spool, 970)
+    set_day(9)
+    load(spool, ROWS, *host).ended(0)
+    assert len(spool.jobs()) == 1000
+
+
+def test_import_that_never_had_room_can_be_resumed(spool, set_day):
+    spool.imported(spool.write("other.csv", ROWS), *OPTIONS)
+    for day in 0, 5:
+        set_day(day)
+        load_until_full(spool, 500)
+    set_day(9)
+    load(spool, ROWS).ended(0)
+    assert len(spool.jobs()) == 2000
+
+
+def test_progress_in_one_queue_does_not_extend_the_time_of_another(spool, set_day):
+    name = spool.write("in.ndjson", ndjson(*({"job": "a", "queue": "b" if n else "a"} for n in range(1000))))
+    for day, limit in (0, "500"), (5, "970"):
+        set_day(day)
+        with on("full", interrupt):
+            spool.run("import", name, "--envelope", "--max-pending", limit)
+    set_day(9)
+    spool.run("import", name, "--envelope").refused(2, "too long ago")
+
+
+def test_scheduled_strict_import_repeats_no_row(spool, set_day):
+    for day in 0, 5, 9, 40, 70:
+        set_day(day)
+        done = load(spool, ROWS + "1000,x\n", "--strict")
+        assert spool.store.stats("default").counts["pending"] == 960
+    done.refused(2, "too long ago")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_results_say_how_many_have_expired(tmp_path, caplog, is_async):
+    app = App("memory:")
+
+    @app.job(rate="1/h", result="90m")
+    def echo(n):
+        return n
+
+    (tmp_path / "in.csv").write_text("n\n1\n2\n3\n")
+    with app.testing() as jobs:
+        imported = app.import_file(tmp_path / "in.csv", echo)
+        jobs.run_for("70m")
+        assert len(list(imported.results().rows)) == 2
+        assert "results_missing" not in caplog.text
+        jobs.run_for("1h")
+        table = asyncio.run(imported.aresults()) if is_async else imported.results()
+        assert next(table.rows)[-1] == "2"
+    assert "1 of 3 results are missing" in caplog.text
+    assert "result='3h'" in caplog.text
+
+
+@pytest.mark.parametrize("command", ["import", "imports"])
+def test_follow_warns_of_missing_results_while_rows_wait(place, monkeypatch, command):
+    args = (place.write("in.csv", "id,qty\n1,1\n2,1\n"), *OPTIONS)
+    import_id = place.imported(*args)["import"]
+    place.store.register("default", "w", 60_000)
+    first, second = place.store.claim("default", "w", 2, 0).claims
+    place.store.acknowledge("default", "w", [Completed(first, b"1", 1)])
+    place.store.purge("default", State.COMPLETED, [first.id])
+    monkeypatch.setattr("batchq.features.batches.missing_results.CHECK_S", 0)
+    monkeypatch.setattr("batchq.cli.import_.wait.POLL_S", 0)
+    monkeypatch.setattr(
+        "batchq.client.diagnosis.Diagnosis.warn_if_due",
+        lambda _: place.store.acknowledge("default", "w", [Completed(second, b"2", 3_600_000)]),
+    )
+    done = place.run(command, *(args if command == "import" else [import_id]), "--follow", "--results", "out.csv")
+    done.ended(0, "1 of 1 results are missing", "1 of 2 results are missing", "result='1h'")
