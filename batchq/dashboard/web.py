@@ -20,6 +20,7 @@ from starlette.websockets import WebSocketClose
 from batchq import log
 from batchq.admin.overview import spooled_jobs
 from batchq.app import App
+from batchq.client import orphans
 from batchq.core.actor import acting_as
 from batchq.core.config import masked
 from batchq.core.functions import awaited, check_function, check_sync
@@ -158,7 +159,7 @@ class Dashboard:
     def _act(self, action: str, context: Context, user: str) -> Response:
         status = 200
         try:
-            with acting_as("the dashboard", user):
+            with acting_as("the dashboard", user), orphans.collect_warnings() as warnings:
                 result = ACTIONS[action](context)
         except (BatchqError, HTTPException) as error:
             status, result = _describe(error)
@@ -166,7 +167,7 @@ class Dashboard:
             return JSONResponse(result._asdict(), headers=security.HEADERS)
         self._cache = Cache()
         result = ActionResult(result) if isinstance(result, str) else result
-        message = rendering.clean(result.message)
+        message = rendering.clean(" ".join([result.message, *warnings]))
         target = [f"{name}={context.params[name]}" for name in _LOGGED_PARAMS if name in context.params]
         if "id" not in context.params:
             target += [f"id={job_id}" for ids in chosen_jobs(context).values() for job_id in ids]

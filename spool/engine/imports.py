@@ -10,7 +10,8 @@ _READ = sql("SELECT CAST(data AS BLOB) FROM import_page WHERE queue=? AND id=? A
 _LIST = sql("SELECT id FROM import_page WHERE queue=? AND page=0 ORDER BY at DESC,rowid DESC LIMIT ?")
 _DELETE = sql(
     "DELETE FROM import_page WHERE queue=?1 AND id IN (SELECT id FROM import_page AS record "
-    "WHERE queue=?1 AND page=0 AND at<=?2 AND NOT EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND id=record.id))"
+    "WHERE queue=?1 AND page=0 AND at BETWEEN ?2 AND ?3 "
+    "AND NOT EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND id=record.id))"
 )
 _SAVE_LAST = sql("INSERT OR REPLACE INTO last_import(key,until,data) VALUES(?,?,?)")
 _READ_LAST = sql("SELECT CAST(data AS BLOB) FROM last_import WHERE key=? AND until>?")
@@ -30,9 +31,9 @@ def ids(database: Database, queue: str, limit: int) -> list[str]:
     return [import_id for (import_id,) in database.query(_LIST, (queue, limit))]
 
 
-def delete_old(tx: QueueTransaction, cutoff_ms: int) -> None:
-    """Delete the imports that have no batch any more and were last saved at or before this time."""
-    tx.db.execute(_DELETE, (tx.queue, cutoff_ms))
+def delete_old(tx: QueueTransaction, since_ms: int, cutoff_ms: int) -> None:
+    """Delete the imports that have no batch any more and were last saved in this period."""
+    tx.db.execute(_DELETE, (tx.queue, since_ms, cutoff_ms))
 
 
 def save_last(tx: Transaction, key: str, data: bytes, ttl_ms: int) -> int:

@@ -9,8 +9,8 @@ from batchq.spool.engine import (
     damage,
     deadlines,
     delayed,
+    expiry,
     finish,
-    imports,
     limiter,
     permits,
     records,
@@ -35,10 +35,9 @@ _PROBE = sql(
     "OR EXISTS(SELECT 1 FROM job WHERE state=4 AND queue=?1 AND at<=?2) "
     "OR EXISTS(SELECT 1 FROM visit WHERE queue=?1 AND at<=?2) "
     "OR EXISTS(SELECT 1 FROM limit_override WHERE queue=?1 AND until<=?2) "
-    "OR EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND ended<=?2-?3) "
+    "OR EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND ended BETWEEN ?5 AND ?2-?3) "
     "OR EXISTS(SELECT 1 FROM batch_lease WHERE queue=?1 AND until<=?2) "
-    "OR EXISTS(SELECT 1 FROM import_page WHERE queue=?1 AND page=0 AND at<=?2-?3 "
-    "AND NOT EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND id=import_page.id)) "
+    "OR EXISTS(SELECT 1 FROM import_page WHERE queue=?1 AND page=0 AND at BETWEEN ?5 AND ?2-?3) "
     "OR EXISTS(SELECT 1 FROM debounced WHERE queue=?1 AND called<=?2-?4) "
     "FROM tally WHERE queue=?1"
 )
@@ -54,10 +53,13 @@ def promote_due(tx: QueueTransaction, limit: int) -> int:
     return len(due)
 
 
-def probe(database: Database, queue: str, retention: RetentionPeriods, last_review: review.Review) -> Promoted | None:
+def probe(
+    database: Database, queue: str, retention: RetentionPeriods, last_review: review.Review, cursor: expiry.ExpiryCursor
+) -> Promoted | None:
     """Without the write lock, do a `promote` that would change nothing. Otherwise return None."""
     now_us = database.clock.now_us()
-    rows = database.query(_PROBE, (queue, now_us // 1000, retention.batch_keep_ms, retention.remember_ms))
+    since_ms = cursor.at(now_us // 1000 - retention.batch_keep_ms).since_ms
+    rows = database.query(_PROBE, (queue, now_us // 1000, retention.batch_keep_ms, retention.remember_ms, since_ms))
     is_ready, due_ms, has_work = rows[0] if rows else (False, None, False)
     if has_work or (due_ms is not None and due_ms <= now_us // 1000):
         return None
@@ -69,13 +71,16 @@ def probe(database: Database, queue: str, retention: RetentionPeriods, last_revi
 
 
 def promote(
-    tx: QueueTransaction, limit: int, retention: RetentionPeriods, last_review: review.Review
-) -> tuple[Promoted, review.Review]:
+    tx: QueueTransaction,
+    limit: int,
+    retention: RetentionPeriods,
+    last_review: review.Review,
+    cursor: expiry.ExpiryCursor,
+) -> tuple[Promoted, review.Review, expiry.ExpiryCursor]:
     damage.bury_never_due(tx)
     tx.db.execute(_FORGET_IDS, (tx.queue, tx.now, _DELETE_LIMIT))
     unique.forget_starts(tx, tx.now - retention.remember_ms, _DELETE_LIMIT)
-    batches.delete_ended(tx, tx.now - retention.batch_keep_ms)
-    imports.delete_old(tx, tx.now - retention.batch_keep_ms)
+    cursor = expiry.delete_records(tx, cursor, tx.now - retention.batch_keep_ms)
     retained = records.past_retention(tx, _DELETE_LIMIT)
     tx.counters["n_completed"] -= len(retained)
     finish.delete(tx, retained, retention)
@@ -89,4 +94,4 @@ def promote(
     tx.notify_if_ready = True
     due_ms = delayed.earliest_ms(tx)
     next_in_ms = None if due_ms is None else due_ms - tx.now_us / 1000
-    return Promoted(moved, next_in_ms, deadlines.overdue(tx), batches.abandoned(tx)), last_review
+    return Promoted(moved, next_in_ms, deadlines.overdue(tx), batches.abandoned(tx)), last_review, cursor

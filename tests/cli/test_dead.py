@@ -9,6 +9,7 @@ import pytest
 
 from batchq.job import Retried, pack_error
 from tests.support.commands import BATCHQ, JobFactory, Run, environment
+from tests.support.operations import OUTCOMES, Q, a_job, acknowledge_one, put, register_worker, take
 from tests.support.terminal import Terminal
 
 OnTerminal = Callable[..., Terminal]
@@ -136,6 +137,15 @@ def test_no_confirmation_for_a_single_job_or_with_yes(
         assert terminal.wait() == 0
         assert "[y/N]" not in terminal.text
         assert "requeued" in terminal.text
+
+
+@pytest.mark.parametrize("target", ["--all", "gone.0"])
+def test_requeue_says_that_the_workflow_is_gone(run, scene, target):
+    put(scene.store, a_job("gone.0", batch=f"workflow:{Q}:gone"))
+    register_worker(scene.store)
+    [claim] = take(scene.store)
+    acknowledge_one(scene.store, OUTCOMES["bury"](claim))
+    run("requeue", target).ended(0, "so its later steps will not run")
 
 
 def test_dead_job_can_be_requeued_with_new_arguments(run, scene):

@@ -120,8 +120,7 @@ def test_enqueue_into_an_unknown_batch_writes_nothing(store: Store) -> None:
     assert store.enqueue(Q, [a_job("a")], IdempotencyKey("stream", 1)).codes == [ResultCode.OK]
 
 
-def test_ended_batches_are_deleted_after_a_week(store: Store, clock: Backend) -> None:
-    """A dead job of a deleted batch can still be requeued."""
+def test_ended_batches_are_deleted_after_a_week_unless_they_have_dead_jobs(store: Store, clock: Backend) -> None:
     for id in ("empty", "waits", "dead"):
         store.begin(Q, NewBatch(id))
     put(store, a_job("a", batch="dead"), a_job("c", batch="waits", delay_ms=30 * DAY_MS))
@@ -133,10 +132,36 @@ def test_ended_batches_are_deleted_after_a_week(store: Store, clock: Backend) ->
     assert len(store.batches(Q)) == 3
     clock.advance(0.2 * DAY_MS)
     store.promote(Q)
-    assert [batch.id for batch in store.batches(Q)] == ["waits"]
+    assert [batch.id for batch in store.batches(Q)] == ["waits", "dead"]
     assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     assert listed(store, State.PENDING) == ["a"]
-    assert store.batch(Q, "dead") is None
+    assert store.batch(Q, "dead").pending == 1
+
+
+def test_kept_batches_do_not_hide_others_and_end_with_their_dead_jobs(store, clock):
+    def records_after(ms):
+        clock.advance(ms)
+        for _ in range(2):
+            store.promote(Q)
+        return {batch.id for batch in store.batches(Q, limit=200)}, set(store.imports(Q, 200))
+
+    def begin(ids):
+        clock.advance(5000)
+        for id in ids:
+            store.begin(Q, NewBatch(id))
+            store.save_import(Q, id, 0, b"record")
+
+    many = [f"b{n}" for n in range(101)]
+    for ids in (["oldest"], many):
+        begin(ids)
+        put(store, *(a_job(id, batch=id) for id in ids))
+        register_worker(store)
+        for claim in take(store, want=len(ids)):
+            acknowledge_one(store, OUTCOMES["bury"](claim))
+    begin(["empty"])
+    assert records_after(8 * DAY_MS) == ({"oldest", *many},) * 2
+    store.purge(Q, State.DEAD, many)
+    assert records_after(DAY_MS / 24) == ({"oldest"},) * 2
 
 
 def test_unfinished_batches_are_listed_first_then_the_most_recently_ended(store: Store, clock: Backend) -> None:

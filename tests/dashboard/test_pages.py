@@ -79,6 +79,14 @@ def test_job_can_be_retried_requeued_and_cancelled(app, jobs, client):
     assert "This job was cancelled by the dashboard (operator)" in client.text(page)
 
 
+def test_requeue_says_that_the_workflow_is_gone(app, jobs, client):
+    with app.workflow(keep=1) as flow:
+        flow.add(app.die, "no luck")
+    jobs.run_for(2)
+    jobs.run_pending()
+    assert client.press(f"/job?id={flow.id}.0", "Requeue").endswith("so its later steps will not run.")
+
+
 def test_bulk_actions_change_only_what_was_confirmed(app, jobs, backend, client):
     app.die.enqueue_many([("order 1",), ("order 22",), ("disk full",), ("disk full",), ("disk full",)])
     jobs.run_pending()

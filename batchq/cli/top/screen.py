@@ -19,6 +19,7 @@ from batchq.admin.failures import DeadJobs
 from batchq.admin.snapshot import Poller
 from batchq.app import App
 from batchq.cli.top.draw import View, screen, selected_group
+from batchq.client import orphans
 from batchq.client.changes import Action
 from batchq.core.clock import SYSTEM
 from batchq.core.store import Store
@@ -136,8 +137,13 @@ def _ask_for_group(key: str, view: View) -> None:
     count = errors.count
     view.question = f"{verb} {count:,} dead jobs of {errors.job} in {errors.queue}?"
 
+    def change(store: Store) -> str:
+        with orphans.collect_warnings() as warnings:
+            changed = dead.change(action, store, errors, count)
+        return ". ".join([f"{verb.lower()}d {changed} of {errors.job}", *warnings])
+
     def answer(poller: Poller) -> None:
-        poller.submit(lambda store: f"{verb.lower()}d {dead.change(action, store, errors, count)} of {errors.job}")
+        poller.submit(change)
         view.page = "dead"
 
     view.answer = answer

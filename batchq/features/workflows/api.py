@@ -27,7 +27,6 @@ from batchq.job import new_id
 
 __all__ = ["Step", "StepBuilder", "StepInfo", "Workflow", "WorkflowFailed", "WorkflowGone", "WorkflowStats"]
 
-KEEP_MS = 7 * 86_400_000
 MAX_KEEP_MS = 3660 * 86_400_000
 MAX_NAME = 200
 MAX_KEY = 1000
@@ -56,7 +55,7 @@ class Workflow(StepBuilder):
         self.created = False
         self._key = idempotency_key
         self._job = job_here()
-        self._keep_ms = KEEP_MS if keep is None else min(check_duration(keep, "keep"), MAX_KEEP_MS)
+        self._keep_ms = None if keep is None else min(check_duration(keep, "keep"), MAX_KEEP_MS)
         self._queue: str | None = None
         self._has_started = False
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from batchq.core.store import Store
 from batchq.core.workflows import AUDIT_MS, MAX_AUDIT_MS, STEP_BATCH
 from batchq.errors import StoreError
-from batchq.features.workflows import keys
+from batchq.features.workflows import keys, retention
 from batchq.features.workflows.additions import FanOut
 from batchq.features.workflows.events import WorkflowEvent, events_for
 from batchq.features.workflows.graph import Graph, Operation
@@ -26,7 +26,7 @@ def submit(
     queue: str,
     workflow_id: str,
     name: str,
-    keep_ms: int,
+    keep_ms: int | None,
     steps: Sequence[NewStep],
     key: str | None = None,
 ) -> str:
@@ -37,6 +37,10 @@ def submit(
     if key is not None and (holder_id := _resolve_key(store, queue, key)) is not None:
         return holder_id
     record = WorkflowRecord(store, queue, workflow_id)
+    if keep_ms is None:
+        keep_ms = retention.KEEP_MS
+    else:
+        record.put("k", b"true")
     graph = Graph(record, WorkflowHeader(name, keep_ms, store.now_ms()))
     try:
         for _ in graph.add(steps):
@@ -145,12 +149,23 @@ def _advance_record(record: WorkflowRecord, uncommitted: _Uncommitted, *, is_due
     # Ask again, because the workflow may have been due for work that another process has since done.
     if is_due and is_idle and record.storage.is_due(record.queue, record.id):
         if header.state != "running":
-            yield from record.delete()
+            yield from _expire(record, header)
             return
         header.audits += 1
         graph.schedule("audit", range(header.total))
     if header.state != "submitting":
         yield from _work_until_idle(graph, uncommitted)
+
+
+def _expire(record: WorkflowRecord, header: WorkflowHeader) -> Iterator[None]:
+    """Delete a workflow whose time has passed, unless a requeue can still continue it."""
+    if retention.waits_for_requeue(record, header):
+        if (yield from retention.has_dead_job(record, header)):
+            record.commit(retention.RECHECK_MS)
+            return
+        # A job is also missing if it was requeued and has completed. Applying its event makes the deletion conflict.
+        yield from _apply_held_events(record, header)
+    yield from record.delete()
 
 
 def _work_until_idle(graph: Graph, uncommitted: _Uncommitted) -> Iterator[None]:
@@ -182,10 +197,15 @@ def run(store: Store, queue: str, workflow_id: str, request: Callable[[Graph], o
 
 def catch_up(store: Store, queue: str, workflow_id: str) -> None:
     """Apply the workflow's events that its queues still hold."""
-    header = WorkflowRecord(store, queue, workflow_id).header()
-    for name in header.queues if header else ():
-        for events in events_for(store.workflows(), name, f"{STEP_BATCH}{queue}:{workflow_id}"):
-            _finish(advance(store, queue, workflow_id, events=events))
+    record = WorkflowRecord(store, queue, workflow_id)
+    if (header := record.header()) is not None:
+        _finish(_apply_held_events(record, header))
+
+
+def _apply_held_events(record: WorkflowRecord, header: WorkflowHeader) -> Iterator[None]:
+    for name in header.queues:
+        for events in events_for(record.storage, name, f"{STEP_BATCH}{record.queue}:{record.id}"):
+            yield from advance(record.store, record.queue, record.id, events=events)
 
 
 def _commit(graph: Graph, *, notify: bool = False, is_new: bool = False, sync: bool = False) -> None:

@@ -11,6 +11,7 @@ Every field except the version is JSON:
     r<i>    its result. Empty if it could not be stored and no step needs it. A blocked step may have a partial one.
     t<n>    page n of the task list
     o       the operations on queues that the last commit decided on
+    k       true if the caller passed `keep`, which dead jobs then do not extend
     x       the Progress of a fan-out that takes several commits
 
 An idempotency key has a record of its own; see `batchq.features.workflows.keys`.

@@ -646,8 +646,13 @@ class Simulation:
 
     def clean_up(self):
         """Delete what users keep on purpose. Everything else must disappear with time."""
-        for state in (State.DEAD, State.COMPLETED):
-            self.purge_jobs(state, [job.id for job in self.model.in_state(state)])
+        self.purge_jobs(State.COMPLETED, [job.id for job in self.model.in_state(State.COMPLETED)])
+        self.advance(8 * DAY_MS)
+        self.store.promote(Q)
+        for job in self.model.in_state(State.DEAD):
+            if job.batch in self.model.batches:
+                assert self.store.batch(Q, job.batch), f"The dead job {job.id} has outlived its batch."
+        self.store.purge(Q, State.DEAD, [job.id for job in self.model.in_state(State.DEAD)])
         self.store.schedule(Q, [ScheduleChange("s", self.schedule_record, b"")])
         for worker in WORKERS:
             self.store.seal(Q, worker)
