@@ -23,8 +23,8 @@ from batchq.core.batch import BatchStats
 def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefix: str | None) -> None:
     """List batches by queue: unfinished ones first, then the most recently finished.
 
-    PENDING counts unfinished jobs. Batches are kept for seven days after they finish. --json prints one object per
-    line.
+    PENDING counts unfinished jobs. Batches are kept for seven days after they finish, and while they have dead jobs.
+    --json prints one object per line.
 
     \b
     batchq batches --queue mail
