@@ -1,8 +1,10 @@
 """The records of imports are listed newest first, and are deleted after their batch."""
 
+import pytest
+
 from batchq.core.batch import NewBatch
 from batchq.core.store import RetentionPeriods
-from tests.support.operations import Q, a_job
+from tests.support.operations import OUTCOMES, Q, a_job, acknowledge_one, register_worker, take
 
 
 def test_record_is_kept_as_long_as_its_batch(store, clock):
@@ -29,3 +31,25 @@ def test_last_import_is_replaced_and_outlasts_the_records(store, clock):
     clock.advance(keep_ms)
     store.promote(Q)
     assert store.last_import("key") == b"a"
+
+
+@pytest.mark.parametrize("suffix", ["", ".2"])
+def test_import_and_its_corrections_are_deleted_together(store, clock, suffix):
+    def kept_after(days):
+        clock.advance(days * 86_400_000)
+        store.promote(Q)
+        return len(store.batches(Q)), store.imports(Q, 5)
+
+    first = "import-0123456789ab"
+    for batch_id in first, f"{first}.1", f"{first}.2", "import-0123456789ac":
+        store.begin(Q, NewBatch(batch_id))
+    store.save_import(Q, first, 0, b"record")
+    store.enqueue(Q, [a_job("a", batch=first + suffix)])
+    register_worker(store)
+    acknowledge_one(store, OUTCOMES["bury"](*take(store)))
+    assert kept_after(8) == (3, [first])
+    store.requeue(Q, ["a"])
+    assert kept_after(8) == (3, [first])
+    store.cancel(Q, ["a"])
+    assert kept_after(6) == (3, [first])
+    assert kept_after(2) == (0, [])

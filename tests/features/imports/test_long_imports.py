@@ -8,7 +8,7 @@ from batchq import App
 from batchq.core.clock import SYSTEM
 from batchq.core.states import State
 from batchq.job import Completed
-from tests.features.imports.helpers import OPTIONS, load, ndjson
+from tests.features.imports.helpers import OPTIONS, load, ndjson, work
 from tests.support.imports import interrupt, on
 
 ROWS = "id,qty\n" + "".join(f"{n},1\n" for n in range(1000))
@@ -111,3 +111,15 @@ def test_follow_warns_of_missing_results_while_rows_wait(place, monkeypatch, com
     )
     done = place.run(command, *(args if command == "import" else [import_id]), "--follow", "--results", "out.csv")
     done.ended(0, "1 of 1 results are missing", "1 of 2 results are missing", "result='1h'")
+
+
+@pytest.mark.parametrize("earlier", [["1,bad"], ["x,ok", "1,bad"]], ids=["dead row", "dead correction"])
+def test_correction_after_eight_days_runs_only_the_corrected_row(spool, set_day, earlier):
+    start = "id,qty,state\n0,1,ok\n1,1,ok\n2,"
+    for cells in earlier:
+        load(spool, start + cells)
+        work(spool)
+    set_day(8)
+    spool.store.promote("default")
+    load(spool, start + "1,ok").ended(0, "corrects the failed rows")
+    assert work(spool) == [2]
