@@ -116,11 +116,14 @@ def _resolved_type(hint: Any, direct: str, *, validate: bool) -> str:
     optional = "?" if NoneType in classes else ""
     classes.discard(NoneType)
     kind = _look_up(classes, validate=validate)
-    if all(map(may_be_structure, classes)):
-        return "str? as value" if optional else direct
     # This loads msgspec, which a handler without validation does not need.
     from batchq.core.conversion import mentions_pydantic
 
+    if direct == "str?" and mentions_pydantic(hint):
+        # Such a column holds a nested object as text, which `Json[Model]` or a validator may require.
+        return direct
+    if all(map(may_be_structure, classes)):
+        return "str? as value" if optional else direct
     if kind == "str" or mentions_pydantic(hint):
         return direct
     return f"{kind}{optional} as {direct}"
