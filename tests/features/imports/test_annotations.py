@@ -194,6 +194,14 @@ def test_fraction_of_an_hour_or_minute_is_refused(command, spool):
     assert [at.partition("T")[2] for [at] in values(spool)] == ["14:00:00", "14:05:30.500000", "14:05:30.500000"]
 
 
+def test_utc_offset_after_a_date_is_not_read_as_its_time(command, spool):
+    endings = ["+01:00", "+0530", "+01", "+00:00", "T00:00+01:00", "-14:05"]
+    call = "at: datetime", spool.write("in.csv", "at\n" + "".join(f"2026-01-31{one}\n" for one in endings))
+    command(*call, "--dry-run", types=()).ended(0, "3 rows would fail", "before the UTC offset")
+    command(*call).ended(1, "before the UTC offset")
+    assert [at.partition("T")[2] for [at] in values(spool)] == ["00:00:00", "00:00:00+01:00", "14:05:00"]
+
+
 def test_import_that_0_8_0_began_still_accepts_a_fraction_of_an_hour(command, spool, monkeypatch):
     call = "at: datetime", spool.write("in.csv", "at\n" + "2026-01-31\n" * 500 + "2026-01-31 14.05\n")
     with monkeypatch.context() as patch, on("sending", lambda: spool.jobs() and interrupt(), once=False):
