@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 from inspect import Parameter, Signature
-from typing import Any
+from typing import Any, NamedTuple
 
 from batchq.core.arity import Arity, signature_of
 from batchq.core.registry import HandlerSpec
@@ -24,21 +24,35 @@ def arity_of(signature: Signature, name: str) -> Arity:
     return Arity(stand_in, name)
 
 
+class _VisibleSignature(NamedTuple):
+    arity: Arity | None
+    parameters: list[Parameter]
+    #: The optional parameters that are left out, because they were added after the import began.
+    added: set[str]
+
+
+def _visible_signature(handler: HandlerSpec | None, recorded: dict[str, str] | None) -> _VisibleSignature:
+    if handler is None or (arity := handler.arity()) is None:
+        return _VisibleSignature(None, [], set())
+    function = handler.signature or handler.function
+    signature = signature_of(function)
+    added = set()
+    if recorded is not None:
+        added = {one.name for one in _parameters_except(signature, recorded) if one.default is not one.empty}
+    if added:
+        outer = signature_of(function, follow_wrapped=False)
+        arity = arity_of(Signature(_parameters_except(outer, added)), handler.name)
+    return _VisibleSignature(arity, _parameters_except(signature, added), added)
+
+
+def _parameters_except(signature: Signature, names: Container[str]) -> list[Parameter]:
+    return [one for one in signature.parameters.values() if one.name not in names]
+
+
 class Parameters:
     def __init__(self, handler: HandlerSpec | None, recorded: dict[str, str] | None = None) -> None:
         """`recorded` is the `shape` with which the import began."""
-        self.arity = None if handler is None else handler.arity()
-        self.added: set[str] = set()
-        found: list[Parameter] = []
-        if handler is not None and self.arity is not None:
-            function = handler.signature or handler.function
-            found = list(signature_of(function).parameters.values())
-            if recorded is not None:
-                self.added = {one.name for one in found if one.name not in recorded and one.default is not one.empty}
-            if self.added:
-                found = [one for one in found if one.name not in self.added]
-                outer = signature_of(function, follow_wrapped=False).parameters.values()
-                self.arity = arity_of(Signature([one for one in outer if one.name not in self.added]), handler.name)
+        self.arity, found, self.added = _visible_signature(handler, recorded)
         self._handler = handler
         self._required = [one.name for one in found if one.kind in _NAMED and one.default is one.empty]
         self.names = [one.name for one in found if one.kind in _NAMED]

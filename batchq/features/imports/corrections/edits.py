@@ -83,8 +83,26 @@ class Comparison:
                 self.record.zero_padded.setdefault(column, len(old))
 
     def merge(self, row: FailedRow, saved: list[str], *, is_from_editor: bool) -> Merged:
+        if not is_from_editor or saved != row.cells:
+            saved = trimmed(saved, len(self.record.columns))
+        cells, reformatted, problems = self._compare_cells(row, saved)
+        if not is_from_editor and trimmed(cells, 0) == trimmed(row.cells, 0):
+            # A spreadsheet gives every row the same number of cells.
+            cells = row.cells
+        problems += self._doubts(row, cells, saved, reformatted)
+        if not problems and (reason := self._hidden_fault(row, cells)):
+            problems.append(reason)
+        if reformatted and not problems:
+            self.restored += len(reformatted)
+            self.example = self.example or f"{shorten(cells[reformatted[0]])!r} as {shorten(saved[reformatted[0]])!r}"
+        return Merged(cells, problems[0] if problems else "")
+
+    def _compare_cells(self, row: FailedRow, saved: list[str]) -> tuple[list[str], list[int], list[str]]:
+        """Take the stored text of each cell that is unchanged or only reformatted, and the saved text of the others.
+
+        Returns the cells, the positions of the reformatted ones, and the reason for each edit that is refused.
+        """
         columns = self.record.columns
-        saved = saved if is_from_editor and saved == row.cells else trimmed(saved, len(columns))
         cells: list[str] = []
         problems: list[str] = []
         reformatted: list[int] = []
@@ -105,16 +123,7 @@ class Comparison:
                 except ValueError as error:
                     cells.append(old)
                     problems.append(f"column {shorten(column)}: {shorten(new)!r} {error}. {ADVICE}")
-        if not is_from_editor and trimmed(cells, 0) == trimmed(row.cells, 0):
-            # A spreadsheet gives every row the same number of cells.
-            cells = row.cells
-        problems += self._doubts(row, cells, saved, reformatted)
-        if not problems and (reason := self._hidden_fault(row, cells)):
-            problems.append(reason)
-        if reformatted and not problems:
-            self.restored += len(reformatted)
-            self.example = self.example or f"{shorten(cells[reformatted[0]])!r} as {shorten(saved[reformatted[0]])!r}"
-        return Merged(cells, problems[0] if problems else "")
+        return cells, reformatted, problems
 
     def _possible_originals(self, row: FailedRow, place: int) -> list[str]:
         """Return what the cell may have held when the table was written, the most likely first."""

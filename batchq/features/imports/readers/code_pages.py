@@ -112,6 +112,15 @@ def _readings(text: bytes, rival: _Rival | None, *, only_fitting: bool = False) 
     # In a multibyte encoding, the second byte of a character can be a digit or punctuation, but not a space.
     words = sorted(dict.fromkeys(text.split()), key=lambda word: rival is None or rival.example not in word)
     words = [word for word in words if not word.isascii()][:_MAX_WORDS]
+    groups = _group_encodings(_decode_words(text, words), len(words))
+    if only_fitting and rival:
+        groups = {read: names for read, names in groups.items() if any(_fits(rival.example, name) for name in names)}
+    shown_words = {" or ".join(names): " ".join(shorten(word, 20) for word in read) for read, names in groups.items()}
+    return "; ".join(f"{names}: {read}" for names, read in shown_words.items())
+
+
+def _decode_words(text: bytes, words: list[bytes]) -> dict[str, list[str]]:
+    """Return the words in each encoding in which the whole text is valid."""
     decoded: dict[str, list[str]] = {}
     for name in _OFFERED.split():
         with suppress(UnicodeDecodeError):
@@ -119,9 +128,14 @@ def _readings(text: bytes, rival: _Rival | None, *, only_fitting: bool = False) 
             characters = set(text.decode(name)).difference(map(chr, range(128)))
             if not any(unicodedata.category(c) in ("Cc", "Co") or "\u2500" <= c <= "\u259f" for c in characters):
                 decoded[name] = [word.decode(name) for word in words]
+    return decoded
+
+
+def _group_encodings(decoded: dict[str, list[str]], word_count: int) -> dict[tuple[str, ...], list[str]]:
+    """Choose the words to show, and return each reading of them with the encodings that give it."""
     groups: dict[tuple[str, ...], list[str]] = {(): list(decoded)}
     shown = 0
-    for place in range(len(words)):
+    for place in range(word_count):
         split: dict[tuple[str, ...], list[str]] = {}
         for start, names in groups.items():
             for name in names:
@@ -129,10 +143,7 @@ def _readings(text: bytes, rival: _Rival | None, *, only_fitting: bool = False) 
         # A further word is shown only if it tells encodings apart.
         if shown < _MIN_SHOWN or (len(split) > len(groups) and shown < _MAX_SHOWN):
             groups, shown = split, shown + 1
-    if only_fitting and rival:
-        groups = {read: names for read, names in groups.items() if any(_fits(rival.example, name) for name in names)}
-    shown_words = {" or ".join(names): " ".join(shorten(word, 20) for word in read) for read, names in groups.items()}
-    return "; ".join(f"{names}: {read}" for names, read in shown_words.items())
+    return groups
 
 
 def _fits(word: bytes, encoding: str) -> bool:

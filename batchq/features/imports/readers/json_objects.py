@@ -36,68 +36,129 @@ class Objects(Splitter):
         #: The keys of the first object, and the first token inside each of its arrays. Only recorded without a key.
         self.keys: list[str] = []
         self.arrays: dict[str, bytes] = {}
+        #: The current key of each open object outside arrays, or None before that key.
+        self._path: list[str | None] = []
+        self._is_in_string = False
+        #: The number of open brackets inside a value whose keys do not matter, and whether that value gives rows.
+        self._depth = 0
+        self._is_in_rows = False
+        #: The path of an array whose first token has not been seen.
+        self._new_array: str | None = None
+        #: Whether the current top-level object has had the array at `key`.
+        self._has_rows = False
+        #: Where the text that has not been cut starts in the current block.
+        self._offset = 0
 
     def split(self, blocks: Iterator[bytes]) -> Iterator[Element]:
-        # The current key of each open object outside arrays, or None before that key.
-        path: list[str | None] = []
-        quoted = taking = found = False
-        # The number of open brackets inside a value whose keys do not matter, and the path of an array just opened.
-        depth, opened = 0, None
         for block in whole_escapes(blocks):
-            begin = 0
-            for match in TOKEN.finditer(block):
-                token = match[0]
-                if quoted:
-                    quoted = token != b'"'
-                    if not quoted and not depth and path and path[-1] is None:
-                        path[-1] = self._read_key(block[begin : match.end()], len(path))
-                        begin = match.end()
-                    continue
-                if opened is not None:
-                    # The scan has no token for a number, so [1] would look empty.
-                    self._note_array(opened, b"0" if block[begin : match.start()].strip() else token)
-                    opened = None
-                quoted = token == b'"'
-                if depth:
-                    depth += (token in b"[{") - (token in b"]}")
-                    if taking and (not depth or (depth == 1 and token == b"," and path)):
-                        element = self._cut(block[begin : match.start() if path else match.end()])
-                        begin, taking = match.end(), bool(depth)
-                        if element.text or depth:
-                            yield element
-                    continue
-                if quoted and not path:
-                    continue
-                before, begin = self._cut(block[begin : match.start()]), match.start()
-                if not path and before.text:
-                    yield before
-                if not path and (token == b"[" or (token == b"{" and self._key == WHOLE)):
-                    depth, taking = 1, True
-                    continue
-                if not quoted:
-                    begin = match.end()
-                if token == b"{" and len(path) < _MAX_PATH:
-                    if not path:
-                        self.started, found = self.started + 1, False
-                    path.append(None)
-                elif token in b"[{":
-                    depth, opened = 1, ".".join(map(str, path))
-                    taking = opened == self._key and token == b"["
-                    found = found or taking
-                elif token == b",":
-                    path[-1:] = [None] if path else []
-                elif token == b"}" and path:
-                    path.pop()
-                    self.ended += not path
-                    if not path and not found and self._key is not None:
-                        raise Unreadable(f"line {self._line}: the object has no array {self._key!r}")
-                elif not quoted:
-                    raise Unreadable(f"line {self._line}: unexpected {token.decode('latin-1')!r}")
-                if self._key is None and self.started > 1:
-                    return
-            self._keep(block[begin:])
-        if depth or path or self._size:
+            self._offset = 0
+            # The loop gets only the tokens that `_scan_value` does not consume.
+            tokens = TOKEN.finditer(block)
+            yield from self._scan_value(block, tokens)
+            for match in tokens:
+                if match[0] == b'"':
+                    self._follow_quote(block, match)
+                elif not self._is_in_string:
+                    before = self._cut(block[self._offset : match.start()])
+                    if not self._path and before.text:
+                        yield before
+                    self._follow_structure(match)
+                    if self._key is None and self.started > 1:
+                        return
+                    yield from self._scan_value(block, tokens)
+            self._keep(block[self._offset :])
+        if self._depth or self._path or self._size:
             raise Unreadable(f"line {self._line}: the input ends in the middle of a JSON value")
+
+    def _follow_quote(self, block: bytes, quote: re.Match[bytes]) -> None:
+        """Start or end a string, which may be a key of the path."""
+        self._is_in_string = not self._is_in_string
+        if not self._path:
+            return
+        if self._is_in_string:
+            self._cut(block[self._offset : quote.start()])
+            self._offset = quote.start()
+        elif self._path[-1] is None:
+            self._path[-1] = self._read_key(block[self._offset : quote.end()], len(self._path))
+            self._offset = quote.end()
+
+    def _follow_structure(self, match: re.Match[bytes]) -> None:
+        """Apply a bracket or a comma to the path. Raises Unreadable."""
+        token = match[0]
+        if not self._path and (token == b"[" or (token == b"{" and self._key == WHOLE)):
+            # The value is a row, so its bracket is part of the text.
+            self._offset = match.start()
+            self._depth = 1
+            self._is_in_rows = True
+            return
+        self._offset = match.end()
+        if token == b"{" and len(self._path) < _MAX_PATH:
+            self._enter_object()
+        elif token in b"[{":
+            self._enter_value(token)
+        elif token == b",":
+            if self._path:
+                self._path[-1] = None
+        elif token == b"}" and self._path:
+            self._leave_object()
+        else:
+            raise Unreadable(f"line {self._line}: unexpected {token.decode('latin-1')!r}")
+
+    def _enter_object(self) -> None:
+        if not self._path:
+            self.started += 1
+            self._has_rows = False
+        self._path.append(None)
+
+    def _leave_object(self) -> None:
+        self._path.pop()
+        if self._path:
+            return
+        self.ended += 1
+        if not self._has_rows and self._key is not None:
+            raise Unreadable(f"line {self._line}: the object has no array {self._key!r}")
+
+    def _enter_value(self, bracket: bytes) -> None:
+        """Start an array, or an object that is too deep for a path."""
+        self._depth = 1
+        self._new_array = ".".join(map(str, self._path))
+        self._is_in_rows = self._new_array == self._key and bracket == b"["
+        if self._is_in_rows:
+            self._has_rows = True
+
+    def _scan_value(self, block: bytes, tokens: Iterator[re.Match[bytes]]) -> Iterator[Element]:
+        """Consume the tokens of the open value, if there is one, and yield its rows."""
+        if self._new_array is not None and (first := TOKEN.search(block, self._offset)):
+            # The scan has no token for a number, so [1] would look empty.
+            self._note_array(self._new_array, b"0" if block[self._offset : first.start()].strip() else first[0])
+            self._new_array = None
+        while self._depth and (boundary := self._next_boundary(tokens)):
+            if not self._is_in_rows:
+                continue
+            end = boundary.start() if self._path else boundary.end()
+            element = self._cut(block[self._offset : end])
+            self._offset = boundary.end()
+            if element.text or self._depth:
+                yield element
+
+    def _next_boundary(self, tokens: Iterator[re.Match[bytes]]) -> re.Match[bytes] | None:
+        """Return the token that ends the open value or, in a wrapper, one of its elements. None if the block ends."""
+        for match in tokens:
+            token = match[0]
+            if token == b'"':
+                self._is_in_string = not self._is_in_string
+            elif self._is_in_string:
+                continue
+            elif token == b",":
+                if self._depth == 1 and self._path:
+                    return match
+            elif token in (b"[", b"{"):
+                self._depth += 1
+            elif token in (b"]", b"}"):
+                self._depth -= 1
+                if not self._depth:
+                    return match
+        return None
 
     def _read_key(self, end: bytes, level: int) -> str:
         key = ""

@@ -62,30 +62,50 @@ def read_footer(file: BinaryIO) -> Footer:
     data = bytearray(file.read(size))
     file.seek(offset)
     metadata = _struct(file)
+    kinds, timestamps = _read_schema(metadata)
+    rows = _count_rows(metadata[4])
+    # Fields are inserted from the end, so that the earlier positions stay valid.
+    if metadata.get(3) != rows:
+        # The library reads no more rows at once than this total, so with 0 it would read none.
+        data[metadata[_END] - offset : metadata[_END] - offset] = _TOTAL_ROWS + _encoded(rows)
+    for element in reversed(timestamps):
+        data[element[_END] - offset : element[_END] - offset] = _AS_TWELVE_BYTES
+    row_size, pages_size = _estimate_sizes(file, metadata[4])
+    rest = bytes(data) + len(data).to_bytes(4, "little") + b"PAR1"
+    return Footer(kinds, row_size, rows, pages_size, offset, rest)
+
+
+def _read_schema(metadata: dict[int, Any]) -> tuple[list[set[str]], list[dict[int, Any]]]:
+    """Return `Footer.kinds`, and the schema elements of the INT96 timestamps that must be read as bytes."""
     # With a stored Arrow schema, the library reads INT96 in the unit that was written.
     has_schema = any(pair[1] == b"ARROW:schema" for pair in metadata.get(5, ()))
     elements = iter(metadata[2][1:])
     columns = [list(_leaves(element, elements)) for element in elements]
     kinds = [set(map(_kind, leaves)) - {"int96" if has_schema else ""} for leaves in columns]
-    patched = [one for leaves, kind in zip(columns, kinds, strict=True) if is_decodable(kind) for one in leaves]
-    rows = sum(group[3] for group in metadata[4])
-    if any(group[3] <= 0 < chunk[3][5] or group[3] < 0 for group in metadata[4] for chunk in group[1]):
+    timestamps = []
+    for leaves, kind in zip(columns, kinds, strict=True):
+        if is_decodable(kind) and not has_schema:
+            timestamps += [one for one in leaves if one.get(1) == _INT96]
+    return kinds, timestamps
+
+
+def _count_rows(groups: list[dict[int, Any]]) -> int:
+    rows: int = sum(group[3] for group in groups)
+    if any(group[3] <= 0 < chunk[3][5] or group[3] < 0 for group in groups for chunk in group[1]):
         raise ValueError("a row group has values but no rows")
-    if metadata.get(3) != rows:
-        # The library reads no more rows at once than this total, so with 0 it would read none.
-        data[metadata[_END] - offset : metadata[_END] - offset] = _TOTAL_ROWS + _encoded(rows)
-    for element in reversed(patched):
-        if element.get(1) == _INT96 and not has_schema:
-            data[element[_END] - offset : element[_END] - offset] = _AS_TWELVE_BYTES
+    return rows
+
+
+def _estimate_sizes(file: BinaryIO, groups: list[dict[int, Any]]) -> tuple[int, int]:
+    """Return `Footer.row_size` and `Footer.pages_size`."""
     row_size = pages_size = 0
-    for group in metadata[4]:
+    for group in groups:
         sizes = [list(_page_sizes(file, chunk[3], group[3])) or [_Page(0, 0, 0)] for chunk in group[1]]
         pages_size = max(pages_size, sum(max(page.size for page in pages) for pages in sizes))
         largest = [max(page.largest for page in pages) for pages in sizes]
         typical = sum(max(page.typical for page in pages) for pages in sizes)
         row_size = max(row_size, *largest, typical, sum(largest) // _WORST_CASE_SHARE)
-    rest = bytes(data) + len(data).to_bytes(4, "little") + b"PAR1"
-    return Footer(kinds, row_size, rows, pages_size, offset, rest)
+    return row_size, pages_size
 
 
 def is_decodable(kinds: set[str]) -> bool:
