@@ -161,6 +161,7 @@ def _expire(record: WorkflowRecord, header: WorkflowHeader) -> Iterator[None]:
     """Delete a workflow whose time has passed, unless a requeue can still continue it."""
     if retention.waits_for_requeue(record, header):
         if (yield from retention.has_dead_job(record, header)):
+            record.put("e", b"true")
             record.commit(retention.RECHECK_MS)
             return
         # A job is also missing if it was requeued and has completed. Applying its event makes the deletion conflict.

@@ -31,7 +31,8 @@ def holder_of(key: WorkflowRecord) -> WorkflowRecord | None:
     if not key.raw("w"):
         return None
     holder = WorkflowRecord(key.store, key.queue, key.get("w", str))
-    return None if holder.header() is None else holder
+    holder.load("", (), "h", "e")
+    return None if holder.header() is None or holder.raw("e") else holder
 
 
 def assign(key: WorkflowRecord, workflow_id: str, workflow: WorkflowHeader) -> None:

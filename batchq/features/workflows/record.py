@@ -12,6 +12,7 @@ Every field except the version is JSON:
     t<n>    page n of the task list
     o       the operations on queues that the last commit decided on
     k       true if the caller passed `keep`, which dead jobs then do not extend
+    e       true once dead jobs have extended its time. It then no longer holds its idempotency key.
     x       the Progress of a fan-out that takes several commits
 
 An idempotency key has a record of its own; see `batchq.features.workflows.keys`.

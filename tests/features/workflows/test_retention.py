@@ -66,3 +66,16 @@ def test_keep_applies_despite_dead_jobs_and_the_requeue_warns(app, keep, caplog)
         assert app.get_workflow(flow.id) is None
         assert app.requeue(f"{flow.id}.1") == "ok"
         assert "The workflow of 1 requeued job in queue first has been deleted, so its later steps" in caplog.text
+
+
+def test_dead_job_does_not_extend_the_idempotency_key(app):
+    with app.testing() as harness:
+        first = fail(app, harness, idempotency_key="order")
+        pass_days(harness, 6)
+        assert fail(app, harness, idempotency_key="order").id == first.id
+        pass_days(harness, 2)
+        assert app.get_workflow("order") is None
+        second = fail(app, harness, idempotency_key="order")
+        assert second.created
+        assert app.get_workflow("order").id == second.id
+        assert app.get_workflow(first.id).progress().state == "failed"
