@@ -14,7 +14,7 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -91,8 +91,8 @@ class Drain(ABC):
         self.is_listing = False
         #: If the latest run found the inbox locked by another process, when a file last entered or left work/.
         self.changed_elsewhere_ns: int | None = None
-        #: The queues that have received jobs from this drain.
-        self.filled_queues: set[str] = set()
+        #: How many of this drain's calls each queue has accepted.
+        self.filled_queues: Counter[str] = Counter()
 
     def run(
         self,
@@ -147,6 +147,12 @@ class Drain(ABC):
         """Return the number of files that this drain has yet to store. This lists the inbox. Raises SpoolError."""
         with self._disk_errors():
             return sum(map(self._is_ours, self._waiting_names()))
+
+    def may_have_files_for(self, queues: Iterable[str]) -> bool:
+        """Return whether a waiting file's name has one of these queues, or no queue. Raises SpoolError."""
+        tags = {"", *map(tag_of, queues)}
+        with self._disk_errors():
+            return any(tag_in(name) in tags for name in filter(self._is_ours, self._waiting_names()))
 
     def unconfirmed(self) -> int:
         """Return the number of stored files that are kept until the store confirms them. Raises SpoolError."""
@@ -312,7 +318,7 @@ class Drain(ABC):
                 self._block(queue, error)
             for queue, result in outcomes:
                 if isinstance(result, Results):
-                    self.filled_queues.add(queue)
+                    self.filled_queues[queue] += 1
                     warn_of_cancelled_ids(queue, result)
                 if queue in self._blocked and queue not in refusing:
                     self._unblock(queue)

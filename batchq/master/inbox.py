@@ -32,7 +32,7 @@ class InboxDrain(Sliced):
         self._drain = drain
         self._logged = log.Throttle()
         self._served = served
-        #: Whether jobs may have been stored since `has_work` last found none.
+        #: Whether a served queue may have received jobs since `has_work` last found none.
         self._was_busy = False
         #: The latest change that another process was seen to make, and when the wait for the next one ends.
         self._other_change_ns: int | None = None
@@ -58,17 +58,28 @@ class InboxDrain(Sliced):
         return False
 
     def _is_busy(self, taken: Ingested) -> bool:
-        """Return whether the latest run found files moving, in this process or in another."""
+        """Return whether the latest run found files moving, and may have left some for the served queues."""
+        if self._drain.has_more or self._is_busy_elsewhere():
+            return True
+        try:
+            # Files for other queues may never stop arriving.
+            return any(taken) and self._drain.may_have_files_for(self._served)
+        except SpoolError:
+            # The next run reports it.
+            return True
+
+    def _is_busy_elsewhere(self) -> bool:
+        """Return whether the latest run found another process moving files."""
         change_ns = self._drain.changed_elsewhere_ns
         if change_ns is None:
-            return any(taken) or self._drain.has_more
+            return False
         if change_ns != self._other_change_ns:
             self._other_change_ns = change_ns
             self._stalled_at = monotonic() + STALLED_S
         return monotonic() < self._stalled_at
 
     def _log_left(self) -> None:
-        others = sorted(self._drain.filled_queues.difference(self._served))
+        others = sorted(self._drain.filled_queues.keys() - self._served)
         if others and self._logged.allows("others"):
             why = "Spooled jobs were moved to queues that this pool does not serve, so it has not run them."
             log.event("warning", "burst_spooled", queues=",".join(others[:10]), why=why)
@@ -76,10 +87,14 @@ class InboxDrain(Sliced):
         with contextlib.suppress(SpoolError):
             files = self._drain.waiting()
             if files and self._logged.allows("left"):
-                why = "These files cannot be stored now, so their jobs have not run. See `batchq spool status`."
+                why = "These files have not been stored, so their jobs have not run. See `batchq spool status`."
                 log.event("warning", "burst_spooled", files=files, path=self._drain.path, why=why)
 
+    def _served_calls(self) -> int:
+        return sum(calls for queue, calls in self._drain.filled_queues.items() if queue in self._served)
+
     def _take_some(self) -> Ingested | None:
+        calls_before = self._served_calls()
         try:
             taken = self._drain.run(seconds=SLICE_S, entries=INBOX_ENTRIES)
         except StoreFull as error:
@@ -90,7 +105,7 @@ class InboxDrain(Sliced):
             if self._logged.allows("unusable"):
                 log.event("error", "spool_unusable", error=str(error))
             return None
-        self._was_busy |= self._is_busy(taken)
+        self._was_busy |= self._is_busy_elsewhere() or (taken.files > 0 and self._served_calls() > calls_before)
         self._drain.announce_backlog()
         self._logged.reset("unusable")
         if self._logged.reset("full"):

@@ -53,6 +53,16 @@ def test_files_of_other_queues_do_not_keep_the_pool_and_are_reported(store, spoo
     assert "burst_spooled queues=other" in caplog.text
 
 
+def test_steady_arrivals_for_another_queue_do_not_keep_the_pool(store, spool):
+    task = spooled(store, spool, "served", 1)
+    answers = []
+    for _ in range(20):
+        drop(spool, [("other", NewJob(new_id(), pack_row("short")))])
+        answers.append(task.has_work())
+    assert answers[0]
+    assert not all(answers)
+
+
 def test_store_that_was_full_is_tried_again_at_once(store, spool, monkeypatch):
     task = spooled(store, spool, "served", 3)
     with monkeypatch.context() as patch:
