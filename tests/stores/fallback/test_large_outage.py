@@ -60,6 +60,10 @@ class Outage:
     def forwarded(self):
         return 2 * self.server.client.llen(f"{self.prefix}:{{plain}}:pending")
 
+    def progress(self):
+        """A listing may keep more names of one queue, and the other then waits for the next listing."""
+        return self.forwarded(), self.server.client.hget(f"{self.prefix}:{{default}}:meta", "enqueued")
+
     def ran(self):
         return [n for n in map(int, (self.folder / "ran").read_text().split()) if n >= 0]
 
@@ -84,12 +88,12 @@ class Outage:
         until(master.children, "the pool has a worker")
         began, first = sum(master.cpu_times()[:2]), self.forwarded()
         memory = [master.memory_info().rss]
-        while (forwarded := self.forwarded()) < self.files:
+        while (progress := self.progress())[0] < self.files:
             assert master.status() != psutil.STATUS_ZOMBIE
             memory.append(master.memory_info().rss)
             meanwhile()
             time.sleep(0.05)
-            until(lambda: self.forwarded() > forwarded, "more files are forwarded")
+            until(lambda: self.progress() != progress, "more files are forwarded")
         return (sum(master.cpu_times()[:2]) - began) / (self.files - first) * 1e6, (max(memory) - memory[0]) / 1e6
 
 
