@@ -186,8 +186,17 @@ def test_0_8_0_refuses_to_repeat_an_import_on_another_host(command, spool, monke
     command(*call, "--state-dir", "other").ended(2, "A later release")
 
 
+def python_reads_fractions_of_an_hour():
+    try:
+        datetime.fromisoformat("2026-01-31 14.00")
+    except ValueError:
+        return False
+    return True
+
+
 def test_fraction_of_an_hour_or_minute_is_refused(command, spool):
-    times = ["14.05", "14:05.30", "14.00", "14:05:30.5", "140530.5"]
+    full_hour = "14.00" if python_reads_fractions_of_an_hour() else "14:00"
+    times = ["14.05", "14:05.30", full_hour, "14:05:30.5", "140530.5"]
     call = "at: datetime", spool.write("in.csv", "at\n" + "".join(f"2026-01-31 {one}\n" for one in times))
     command(*call, "--dry-run", types=()).ended(0, "2 rows would fail", "such as 14:05")
     command(*call).ended(1, "such as 14:05")
@@ -202,6 +211,7 @@ def test_utc_offset_after_a_date_is_not_read_as_its_time(command, spool):
     assert [at.partition("T")[2] for [at] in values(spool)] == ["00:00:00", "00:00:00+01:00", "14:05:00"]
 
 
+@pytest.mark.skipif(not python_reads_fractions_of_an_hour(), reason="0.8.0 also refuses it on this Python")
 def test_import_that_0_8_0_began_still_accepts_a_fraction_of_an_hour(command, spool, monkeypatch):
     call = "at: datetime", spool.write("in.csv", "at\n" + "2026-01-31\n" * 500 + "2026-01-31 14.05\n")
     with monkeypatch.context() as patch, on("sending", lambda: spool.jobs() and interrupt(), once=False):
