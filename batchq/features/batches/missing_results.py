@@ -13,6 +13,7 @@ from batchq.core.durations import DAY, HOUR
 from batchq.core.selection import Outline, Selection
 from batchq.core.states import State
 from batchq.core.store import Store
+from batchq.core.text import plural
 from batchq.errors import StoreError
 
 #: How often a waiting caller checks the result that expires first.
@@ -32,7 +33,7 @@ def describe_missing(store: Store, batches: Sequence[BatchStats], found: int) ->
         f"@app.job(result={_duration_above(age_ms)!r}) would have kept them until now."
     )
     if pending := sum(batch.pending for batch in batches):
-        text += f" Add the time that the {pending} unfinished jobs need."
+        text += f" Add the time for the {plural(pending, 'unfinished job')}."
     return text
 
 

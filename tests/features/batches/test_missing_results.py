@@ -43,6 +43,7 @@ def test_waiting_caller_is_warned_once_when_the_first_result_expires(caplog, cal
             with pytest.raises(TimeoutError):
                 (READERS | WAITS)[call](batch, timeout)
             assert caplog.text.count("1 of 1 results are missing") == warnings
+    assert "Add the time for the 1 unfinished job." in caplog.text
 
 
 def test_wait_does_not_warn_of_jobs_that_keep_no_result(caplog):
