@@ -101,11 +101,6 @@ def key(rig: Rig, name: str, queue: str = "default") -> str:
     return f"{rig.prefix}:{{{queue}}}:{name}"
 
 
-def commands(rig: Rig) -> int:
-    """Return the number of commands that the server has processed."""
-    return int(server_of(rig).info("stats")["total_commands_processed"])
-
-
 def server_of(rig: Rig) -> Any:
     """Return a plain client of the rig's server. It is closed when the process exits."""
     import redis

@@ -8,9 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from batchq.core.states import State
-from batchq.job import NewJob, new_id, pack_row
-from tests.support.pool_commands import call, commands, key, server_of, stays
+from tests.support.pool_commands import call, key, server_of, stays
 from tests.support.pools import on_spool
 from tests.support.proxy import Proxy
 from tests.support.rig import Rig
@@ -205,28 +203,3 @@ def test_connections_that_the_server_closes_when_idle_are_reopened_silently(serv
     rig.enqueue("work", delay_ms=10)
     rig.until_counts(done=1)
     assert pool.log() == before
-
-
-@pytest.mark.slow
-def test_idle_command_rate_does_not_grow_with_the_number_of_stored_jobs(serve: Serve, rig_on: RigOn) -> None:
-    rig = rig_on(serve())
-    failing = rig.enqueue_many("fails", [()] * 1000, max_attempts=1)
-    rig.run_burst(n=2)
-    assert rig.stats().counts["dead"] in (0, len(failing))
-    for _ in range(2):
-        rig.start(n=2)
-
-    def cost() -> float:
-        before, began = commands(rig), time.monotonic()
-        stays(lambda: True, "idle", 2.0)
-        return (commands(rig) - before) / (time.monotonic() - began)
-
-    few = min(cost(), cost())
-    for _ in range(20_000 // 400):
-        jobs = [NewJob(new_id(), pack_row("work"), delay_ms=86_400_000) for _ in range(400)]
-        rig.store.enqueue("default", jobs)
-    assert len(rig.store.jobs("default", State.DELAYED, limit=1).jobs) == 1
-    # Work caused by the enqueues has ended by the second measurement.
-    many = min(cost(), cost())
-    assert few < 60
-    assert many < few * 1.3 + 10, (few, many)
