@@ -10,9 +10,13 @@ local lease_ms = tonumber(ARGV[1])
 
 require('meta').allow_writes()
 local codes = {}
-for i = 2, #ARGV do
-  codes[i - 1] = leases.status(ARGV[i])
-  if codes[i - 1] == 'ok' then redis.call('ZADD', K.leases, numbers.format(clock.after(lease_ms)), ARGV[i]) end
+for first = 2, #ARGV, 480 do
+  local renewed, ends = {}, numbers.format(clock.after(lease_ms))
+  for _, score in ipairs(redis.call('ZMSCORE', K.leases, unpack(ARGV, first, math.min(#ARGV, first + 479)))) do
+    codes[#codes + 1] = leases.status_of(score)
+    if codes[#codes] == 'ok' then renewed[#renewed + 1], renewed[#renewed + 2] = ends, ARGV[#codes + 1] end
+  end
+  if #renewed > 0 then redis.call('ZADD', K.leases, unpack(renewed)) end
 end
 
 local longest, registered, upgraded = unpack(redis.call('HMGET', K.meta, 'lease', 'registered', 'upgraded'))
@@ -25,21 +29,8 @@ for _, worker in ipairs(redis.call('ZRANGEBYSCORE', K.leases, '(' .. latest, '+i
   redis.call('ZADD', K.leases, 'XX', latest, worker)
 end
 
--- A damaged key counts as work, and must not fail the renewal.
-local function has_due(key, max_score)
-  local first = redis.pcall('ZRANGEBYSCORE', key, '-inf', numbers.format(max_score), 'LIMIT', 0, 1)
-  return next(first) ~= nil
-end
-
-local function has_work()
-  if redis.call('EXISTS', K.pending, K.prioritized, K.turns, K.outbox) > 0 then return true end
-  if redis.call('EXISTS', K.delayed, K.visits, K.workflow_due) == 0 then return false end
-  local soon_ms = clock.after(lease_ms)
-  return has_due(K.delayed, soon_ms * 4096) or has_due(K.deadlines, soon_ms) or has_due(K.visits, soon_ms)
-    or has_due(K.workflow_due, soon_ms)
-end
-
-local reply = {codes, has_work() and 1 or 0, has_due(K.leases, clock.ms) and 1 or 0}
+local expired = redis.call('ZRANGEBYSCORE', K.leases, '-inf', numbers.format(clock.ms), 'LIMIT', 0, 1)
+local reply = {codes, require('work').is_due(lease_ms) and 1 or 0, #expired}
 for i = 2, claims.any_cancelled() and #ARGV or 0 do
   for _, id in ipairs(redis.call('SMEMBERS', leases.active_key(i))) do
     if require('notes').parse(redis.call('HGET', K.notes, id)).cancel then

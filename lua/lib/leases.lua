@@ -3,7 +3,11 @@ local leases = {}
 
 -- Returns 'ok' and the end of the lease, 'sealed' or 'unknown'.
 function leases.status(worker)
-  local ends_ms = tonumber(redis.call('ZSCORE', K.leases, worker))
+  return leases.status_of(redis.call('ZSCORE', K.leases, worker))
+end
+
+function leases.status_of(score)
+  local ends_ms = tonumber(score)
   if not ends_ms then return 'unknown' end
   return ends_ms == 0 and 'sealed' or 'ok', ends_ms
 end

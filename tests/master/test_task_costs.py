@@ -264,6 +264,7 @@ def test_master_renews_leases_during_a_step_that_does_not_return(rig):
     rig.app(ENDLESS_STEP)
     rig.start("--lease", "3s")
     (rig.folder / "stuck").touch()
+    rig.store.enqueue(Q, [NewJob("later", pack_row("work"), delay_ms=60_000)])
     rig.until((rig.folder / "entered").exists, "the step")
     ends = rig.store.leases(Q).ends
     rig.until(lambda: rig.store.leases(Q).ends != ends, "a renewal")
