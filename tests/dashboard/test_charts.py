@@ -14,7 +14,7 @@ def test_masters_share_samples_and_overwrite_old_ones(backend):
             put(store, f"{day}.{number}", queue="mail")
             list(master.sample_all())
     for ring in (HOUR, DAY):
-        assert read_samples(store, "mail", ring.slots) == [QueueSample(store.now_ms(), 0, 0, 5)]
+        assert read_samples(store, "mail", ring.slots) == [QueueSample(store.now_ms(), 0, 0, 6)]
     store.monitor().save_sample("mail", [HOUR.slot(store.now_ms())], b"damaged")
     history.record(store, "mail")
     assert [one.pending for one in read_samples(store, "mail", HOUR.slots)] == [6]

@@ -59,16 +59,14 @@ def read_samples(store: Store, queue: str, slots: range) -> list[QueueSample]:
     return sorted(samples)
 
 
-def record(store: Store, queue: str) -> QueueSample:
-    """Sample a queue, unless another master has already done so in this step. Returns the step's sample."""
-    now_ms = store.estimate_now_ms(queue)
-    slot, step = HOUR.slot(now_ms), now_ms // HOUR.step_ms
-    for sample in read_samples(store, queue, range(slot, slot + 1)):
-        if sample.at_ms // HOUR.step_ms == step:
-            return sample
-    sample = QueueSample.of(store.stats(queue), now_ms)
-    store.monitor().save_sample(queue, (slot, DAY.slot(now_ms)), b"%d %d %d %d" % sample)
-    return sample
+def record(store: Store, *queues: str) -> dict[str, QueueSample]:
+    """Sample queues. A sample replaces any that another master has taken in this step."""
+    levels = zip(queues, store.levels(queues), strict=True)
+    samples = {queue: QueueSample(store.estimate_now_ms(queue), *numbers) for queue, numbers in levels}
+    store.save_samples(
+        [(queue, (HOUR.slot(one.at_ms), DAY.slot(one.at_ms)), b"%d %d %d %d" % one) for queue, one in samples.items()]
+    )
+    return samples
 
 
 class QueueSampler:
@@ -83,26 +81,31 @@ class QueueSampler:
     def sample_all(self, active: Container[str] = ()) -> Iterator[None]:
         """Take one step's samples, and yield after each. The `active` queues are never skipped."""
         self._step += 1
-        queues = self._store.queues()
+        queues, due = self._store.queues(), []
         for number, queue in enumerate(queues):
             is_idle = len(queues) > MANY_QUEUES and queue in self._idle and queue not in active
             if not is_idle or (self._step + number) % IDLE_STEPS == 0:
-                self._sample(queue)
-                yield
+                due.append(queue)
+        for start in range(0, len(due), MANY_QUEUES):
+            yield from self._sample(*due[start : start + MANY_QUEUES])
 
-    def _sample(self, queue: str) -> None:
+    def _sample(self, *queues: str) -> Iterator[None]:
         try:
-            sample = record(self._store, queue)
+            samples = record(self._store, *queues)
         except (StoreError, InternalError) as error:
             # Another pool's queue must not disturb this pool.
             if isinstance(error, StoreUnavailable) and not isinstance(error, StoreDenied | QueueUnavailable):
                 raise
-            return
-        if not sample.pending and sample[1:] == self._last.get(queue, sample)[1:]:
-            self._idle.add(queue)
-        else:
-            self._idle.discard(queue)
-        self._last[queue] = sample
+            samples = {}
+        for queue, sample in samples.items():
+            if not sample.pending and sample[1:] == self._last.get(queue, sample)[1:]:
+                self._idle.add(queue)
+            else:
+                self._idle.discard(queue)
+            self._last[queue] = sample
+        yield
+        for queue in queues if not samples and len(queues) > 1 else ():
+            yield from self._sample(queue)
 
 
 @dataclass(frozen=True, slots=True)
