@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 from batchq import log
@@ -31,7 +32,13 @@ def connect(parts: PoolParts, tasks: TaskSet) -> tuple[str, list[str]] | None:
     store, began, is_reload = parts.store, monotonic(), parts.handover is not None
     try:
         server, warnings = store.info().version, store.warnings()
-        for queue in parts.queues[: maintenance.FEW_QUEUES]:
+        first, *others = parts.queues[: maintenance.FEW_QUEUES]
+        _check_queue(tasks.access, first, is_reload=is_reload)
+        # One call checks the others. If it fails, separate calls tell why.
+        with suppress(QueueUnavailable, StoreCorrupt, StoreVersion, InternalError):
+            if others and store.heartbeat(others, (), parts.settings.lease_ms):
+                others = []
+        for queue in others:
             _check_queue(tasks.access, queue, is_reload=is_reload)
     except StoreUnavailable as error:
         tasks.access.record_outage(error, began)
