@@ -7,6 +7,7 @@ it: a worker that has lost the job ends there, and the job's next attempt knows 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import takewhile
 from typing import Any
 
@@ -81,10 +82,10 @@ class TaskCheckpoint:
         """Whether a task without acks_late was lost while it waited in a worker."""
         return self.last_error.get("kind") == LOST and self.knows_starts and not self.has_started
 
-    def save(self, token: int, *, now: bool = True) -> None:
+    def save(self, token: int, *, now: bool = True, counted: str = "") -> tuple[int, int] | None:
         """With `now`, raises Yielded if this worker has lost the job. batchq 0.3.0 reads the first three keys."""
-        save = save_cursor_now if now else save_cursor_with_next
-        save(
+        save = partial(save_cursor_now, counted=counted) if now else save_cursor_with_next
+        return save(
             {
                 "token": 0 if self.retry_due is None else token,
                 "due": self.retry_due,

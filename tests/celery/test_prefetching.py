@@ -66,7 +66,7 @@ def count(name):
     method = getattr(RedisStore, name)
     setattr(RedisStore, name, lambda *args, **kwargs: app.note(name) or method(*args, **kwargs))
 
-count("checkpoint")
+count("_checkpoint_call")
 count("exchange")
 """
 
@@ -79,7 +79,7 @@ def test_task_takes_one_store_call_unless_an_older_pool_runs(site, beside_older_
     send(site, range(200))
     site.burst("-q", "celery")
     assert site.notes("ran") == list(range(200))
-    assert len(site.notes("checkpoint")) == 200
+    assert len(site.notes("_checkpoint_call")) == 200
     assert (len(site.notes("exchange")) >= 200) == beside_older_pool
 
 
