@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 from batchq.core.monitor import Backlog, Monitor
 from batchq.core.selection import Outline
 from batchq.core.store import MAX_JOBS, Store
-from batchq.job import Job
+from batchq.job import Job, QueueStats
 
 Order = Literal["largest", "oldest"]
 ORDERS: tuple[Order, ...] = ("largest", "oldest")
@@ -71,10 +71,16 @@ _NONE = Ranking([], [], 0, False)
 
 
 def read_backlogs(
-    store: Store, queue: str, top: int, scan_limit: int = SCAN_LIMIT, redact: Callable[[Job], Job] = lambda job: job
+    store: Store,
+    queue: str,
+    top: int,
+    scan_limit: int = SCAN_LIMIT,
+    redact: Callable[[Job], Job] = lambda job: job,
+    *,
+    stats: QueueStats | None = None,
 ) -> Backlogs:
     """Return up to `top` entries of each list, having examined about `scan_limit` groups and sequences at most."""
-    stats, monitor = store.stats(queue), store.monitor()
+    stats, monitor = stats or store.stats(queue), store.monitor()
     groups = _rank(monitor, queue, "group", top, scan_limit) if stats.counts["pending"] else _NONE
     sequences = _rank(monitor, queue, "sequence", top, scan_limit) if stats.blocked else _NONE
     dead = monitor.read(queue, monitor.halted(queue, top)) if stats.halted else []

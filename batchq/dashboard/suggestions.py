@@ -25,11 +25,12 @@ def suggestions(context: Context, shown: Iterable[Job]) -> dict[str, list[str]]:
     jobs = list(islice(shown, MAX_SUGGESTIONS))
     registry, recorded = context.app.registry, set[str]()
 
-    def read(queue: str) -> None:
-        jobs.extend(map(job_of, context.runs(RunFilter(queue=queue), RUNS_PER_QUEUE)))
+    def read(queue: str) -> list[Job]:
         recorded.update(recorded_handlers(context.store, queue))
+        return list(map(job_of, context.runs(RunFilter(queue=queue), RUNS_PER_QUEUE)))
 
-    context.each_queue(read, context.queues[:MAX_QUEUES])
+    for found in context.each_queue(read, context.queues[:MAX_QUEUES]).values():
+        jobs += found
     names = (name for job in jobs for name in argument_names(job, registry))
     return {
         "job": _limited([*(job.job for job in jobs), *sorted(recorded), *registry.names()]),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import Protocol
 
 from batchq.client.overrides import declared_limiters, unused_overrides
@@ -21,6 +22,7 @@ from batchq.errors import (
     StoreError,
 )
 from batchq.stores.factory import open_store
+from batchq.stores.readers import map_queues
 
 
 class CheckedApp(Protocol):
@@ -73,10 +75,15 @@ def app_warnings(app: CheckedApp, app_file: str | None, store: Store, queues: li
     """Return the warnings about an app and the overrides of these queues, which both `check` and `doctor` print."""
     mistakes = [*handler_mistakes(app.registry, app.settings, is_pool=False), *second_spool(app.settings, app_file)]
     declared = declared_limiters(app.registry)
-    for queue in sorted(set(queues)):
-        # One queue that cannot be read does not fail the check.
-        with suppress(StoreError):
-            mistakes += unused_overrides(store, queue, declared)
+
+    def read(queue: str) -> list[Mistake]:
+        try:
+            return list(unused_overrides(store, queue, declared))
+        except StoreError:
+            # One queue that cannot be read does not fail the check.
+            return []
+
+    mistakes += chain.from_iterable(map_queues(store, read, sorted(set(queues))))
     return app.registry.warnings + [mistake.why for mistake in mistakes]
 
 

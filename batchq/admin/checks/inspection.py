@@ -10,9 +10,9 @@ from typing import Any
 
 from batchq.core.config import Settings
 from batchq.core.store import Store
-from batchq.errors import StoreCorrupt, StoreVersion
 from batchq.features.outbox.queries import OutboxStatus
 from batchq.job import QueueStats
+from batchq.stores.readers import each_queue
 
 
 @dataclass
@@ -34,13 +34,12 @@ class Inspection:
     @classmethod
     def read(cls, store: Store, settings: Settings) -> Inspection:
         """Read the masters' reports and the statistics of every queue."""
-        stats, broken = {}, {}
-        for queue in store.queues():
-            try:
-                store.check_queue(queue)
-                stats[queue] = store.stats(queue)
-            except (StoreCorrupt, StoreVersion) as error:
-                broken[queue] = str(error)
+
+        def read_queue(queue: str) -> QueueStats:
+            store.check_queue(queue)
+            return store.stats(queue)
+
+        stats, broken = each_queue(store, read_queue, store.queues())
         return cls(store, settings, store.masters(), stats, broken)
 
     @cached_property

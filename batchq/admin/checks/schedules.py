@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 
 from batchq.admin.checks.inspection import Inspection
 from batchq.core.finding import Finding
@@ -12,13 +12,13 @@ from batchq.core.text import span
 from batchq.features.schedules.queries import (
     OVERDUE_MS,
     PAGE,
+    DeclaredSchedules,
     ScheduleInfo,
-    list_schedules,
     list_stored,
     stored_overdue_ms,
 )
-from batchq.features.schedules.records import records_by_name
 from batchq.features.schedules.stored import stored_queues
+from batchq.stores.readers import map_queues
 
 #: How many stored schedules are checked for failed runs.
 MAX_STORED = 1000
@@ -28,10 +28,10 @@ _COMMANDS = 16
 
 def declared_schedules(inspection: Inspection) -> Iterator[Finding]:
     store = inspection.store
-    records = records_by_name(store)
-    queues = sorted({queue for by_queue in records.values() for queue in by_queue})
+    declared = DeclaredSchedules(store)
+    queues = declared.queues
     inspection.commands += 1 + _COMMANDS * len(queues)
-    schedules = [one for queue in queues for one in list_schedules(store, queue, by_name=records)]
+    schedules = list(chain.from_iterable(map_queues(store, declared.describe, queues)))
     for schedule in schedules:
         if schedule.failing:
             yield _failing(schedule)

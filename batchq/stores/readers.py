@@ -1,0 +1,67 @@
+"""Runs a query on many queues. Commands that only look use threads, so that their round trips to Redis overlap."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from typing import TypeVar
+
+from batchq.core.store import Store
+from batchq.errors import StoreCorrupt, StoreVersion
+
+T = TypeVar("T")
+
+#: Each thread opens a connection, which does not pay for fewer queues.
+MIN_QUEUES_PER_THREAD = 2
+
+
+def map_queues(store: Store, query: Callable[[str], T], queues: Iterable[str]) -> Iterator[T]:
+    """Like `map`, with results and errors in order. Up to `store.readers` queries run at once."""
+    names = list(queues)
+    threads = min(store.readers, len(names) // MIN_QUEUES_PER_THREAD)
+    if threads <= 1:
+        yield from map(query, names)
+        return
+    futures = [Future[T]() for _ in names]
+    waiting = deque(zip(names, futures, strict=True))
+    try:
+        for _ in range(threads):
+            # After Ctrl-C, Python would wait for the threads of a ThreadPoolExecutor.
+            threading.Thread(target=_read, args=(query, waiting), name="batchq-reader", daemon=True).start()
+        for future in futures:
+            yield future.result()
+    finally:
+        waiting.clear()
+
+
+def _read(query: Callable[[str], T], waiting: deque[tuple[str, Future[T]]]) -> None:
+    while True:
+        try:
+            queue, future = waiting.popleft()
+        except IndexError:
+            return
+        try:
+            future.set_result(query(queue))
+        except BaseException as error:  # noqa: BLE001 - the caller raises it
+            waiting.clear()
+            future.set_exception(error)
+
+
+def each_queue(store: Store, query: Callable[[str], T], queues: Iterable[str]) -> tuple[dict[str, T], dict[str, str]]:
+    """Return the results by queue, and the errors of the queues that are damaged or have a newer format."""
+
+    def attempt(queue: str) -> tuple[str, T | StoreCorrupt | StoreVersion]:
+        try:
+            return queue, query(queue)
+        except (StoreCorrupt, StoreVersion) as error:
+            return queue, error
+
+    results, broken = {}, {}
+    for queue, result in map_queues(store, attempt, queues):
+        if isinstance(result, StoreCorrupt | StoreVersion):
+            broken[queue] = str(result)
+        else:
+            results[queue] = result
+    return results, broken
