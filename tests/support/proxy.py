@@ -1,19 +1,26 @@
-"""A TCP proxy that breaks connections between a client and a real server.
+"""A TCP proxy that delays, throttles and breaks connections between a client and a real server.
 
 It parses enough RESP2 to count requests and replies across all connections. Tests choose faults by number or
-content, so nothing depends on timing.
+content, so nothing depends on timing. `Proxy.traffic` counts commands and round trips.
 """
 
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 import threading
+import time
+from collections import deque
 from collections.abc import Callable, Iterator
 
 import hiredis
 
+from tests.support.traffic import Traffic
 from tests.support.waiting import DEADLINE_S
+
+#: How much a throttled link takes from a sender at once.
+_PACKET_BYTES = 16384
 
 
 def _end_of(data: bytes, start: int) -> int:
@@ -34,6 +41,14 @@ def _end_of(data: bytes, start: int) -> int:
         if end < 0:
             return -1
     return end
+
+
+def _is_readable(source: socket.socket, timeout_s: float) -> bool:
+    poll = select.poll()
+    # The other direction may have closed the socket.
+    with contextlib.suppress(ValueError):
+        poll.register(source, select.POLLIN)
+    return bool(poll.poll(timeout_s * 1000))
 
 
 class Frames:
@@ -89,8 +104,15 @@ class Held:
 class Proxy:
     """Listens on a loopback port of its own. A context manager."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, *, rtt_ms: float = 0, mbit: float | None = None) -> None:
         self._target = port
+        #: Each direction is delayed by half of this. A pipeline is delayed once, and TCP's handshake is not delayed.
+        self.rtt_ms = rtt_ms
+        #: The speed of each direction in Mbit/s, which all connections share. To change it later, also pass one here.
+        self.mbit = mbit
+        #: When each direction has carried the bytes that it has taken, by whether it carries requests.
+        self._free_at = {True: 0.0, False: 0.0}
+        self.traffic = Traffic()
         self._lock = threading.Lock()
         self.requests = 0
         self.replies = 0
@@ -105,6 +127,8 @@ class Proxy:
         self._holds: list[Held] = []
         #: Forward nothing but keep connections open, like an unreachable peer.
         self.silent = False
+        #: Drop all packets. Unlike with `silent`, senders' buffers fill, and a request is lost if its sender gives up.
+        self.dropping = False
         #: Connections up to this number forward nothing.
         self._forgotten = 0
         #: Ends each new connection at once.
@@ -116,6 +140,9 @@ class Proxy:
         self._closed = threading.Event()
         self._open: set[socket.socket] = set()
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=128)
+        if mbit is not None:
+            # As on a real link, bytes that have not crossed it stay in the sender's buffer.
+            self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * _PACKET_BYTES)
         self.port: int = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -165,7 +192,7 @@ class Proxy:
     def _accept(self) -> None:
         while True:
             try:
-                client, _ = self._listener.accept()
+                client, (_, port) = self._listener.accept()
             except OSError:
                 return
             if self.refusing:
@@ -186,49 +213,83 @@ class Proxy:
             #: Held requests, by their position on this connection.
             waiting: dict[int, Held] = {}
             for pump in (self._to_server, self._to_client):
-                threading.Thread(target=pump, args=(client, server, waiting, self.connections), daemon=True).start()
+                arguments = (client, server, waiting, self.connections, port)
+                threading.Thread(target=pump, args=arguments, daemon=True).start()
+
+    def _receive(self, source: socket.socket, *, is_request: bool) -> bytes:
+        """Return the next bytes that the link carries, or none at the end of the connection."""
+        data = source.recv(_PACKET_BYTES if self.mbit else 65536)
+        if self.dropping:
+            while self.dropping and not self._closed.wait(0.01):
+                pass
+            while is_request and _is_readable(source, 0):
+                more = source.recv(65536)
+                if not more:
+                    return b""
+                data += more
+        if mbit := self.mbit:
+            with self._lock:
+                # The allowance makes up for a sleep that took too long.
+                start = max(self._free_at[is_request], time.monotonic() - 0.05)
+                end = self._free_at[is_request] = start + len(data) * 8 / (mbit * 1e6)
+            self._closed.wait(end - time.monotonic())
+        return data
+
+    def _carry(self, source: socket.socket, port: int, *, is_request: bool) -> Iterator[bytes]:
+        """Yield each frame when it reaches the other end. Later frames are read meanwhile, so delays do not add up."""
+        frames, is_open = Frames(), True
+        in_flight: deque[tuple[float, list[bytes]]] = deque()
+        while is_open or in_flight:
+            if in_flight:
+                wait_s = in_flight[0][0] - time.monotonic()
+                if wait_s <= 0:
+                    yield from in_flight.popleft()[1]
+                    continue
+                if not is_open:
+                    time.sleep(wait_s)
+                    continue
+                if not _is_readable(source, wait_s):
+                    continue
+            data = self._receive(source, is_request=is_request)
+            is_open = bool(data)
+            whole = list(frames.feed(data))
+            if is_request:
+                self.traffic.record(port, whole, is_request=True)
+            in_flight.append((time.monotonic() + self.rtt_ms / 2000, whole))
 
     def _to_server(
-        self, client: socket.socket, server: socket.socket, waiting: dict[int, Held], connection_number: int
+        self, client: socket.socket, server: socket.socket, waiting: dict[int, Held], connection_number: int, port: int
     ) -> None:
-        frames, position = Frames(), 0
         with contextlib.suppress(OSError):
-            while data := client.recv(65536):
-                for frame in frames.feed(data):
-                    position += 1
-                    with self._lock:
-                        self.requests += 1
-                        held, number, replies = self.held, self.requests, self.replies
-                        caught = held is not None and not held.caught.is_set() and held.wanted(frame, number)
-                        if caught:
-                            self.held = None
-                            self._last_held = held
-                    if held is not None and caught:
-                        waiting[position] = held
-                        held.catch(client, replies)
-                    self._wait_while_silent(connection_number)
-                    if self.refuse is not None and (error := self.refuse(frame)):
-                        # The server produces the error, which keeps the replies in order.
-                        frame = hiredis.pack_command(("EVAL", "return {err = ARGV[1]}", 0, error))
-                    server.sendall(frame)
+            for position, frame in enumerate(self._carry(client, port, is_request=True), 1):
+                with self._lock:
+                    self.requests += 1
+                    held, number, replies = self.held, self.requests, self.replies
+                    caught = held is not None and not held.caught.is_set() and held.wanted(frame, number)
+                    if caught:
+                        self.held = None
+                        self._last_held = held
+                if held is not None and caught:
+                    waiting[position] = held
+                    held.catch(client, replies)
+                self._wait_while_silent(connection_number)
+                if self.refuse is not None and (error := self.refuse(frame)):
+                    # The server produces the error, which keeps the replies in order.
+                    frame = hiredis.pack_command(("EVAL", "return {err = ARGV[1]}", 0, error))
+                server.sendall(frame)
         # Close only this direction, so that the server still runs the requests that it received.
         with contextlib.suppress(OSError):
             server.shutdown(socket.SHUT_WR)
 
     def _to_client(
-        self, client: socket.socket, server: socket.socket, waiting: dict[int, Held], connection_number: int
+        self, client: socket.socket, server: socket.socket, waiting: dict[int, Held], connection_number: int, port: int
     ) -> None:
-        frames, position = Frames(), 0
         with contextlib.suppress(OSError):
-            while data := server.recv(65536):
-                for frame in frames.feed(data):
-                    position += 1
-                    self._wait_while_silent(connection_number)
-                    if not self._reply(client, frame, waiting, position):
-                        break
-                else:
-                    continue
-                break
+            for position, frame in enumerate(self._carry(server, port, is_request=False), 1):
+                self._wait_while_silent(connection_number)
+                self.traffic.record(port, [frame], is_request=False)
+                if not self._reply(client, frame, waiting, position):
+                    break
         for one in (client, server):
             with contextlib.suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)
