@@ -82,17 +82,17 @@ class BatchStats:
     id: str
     queue: str
     name: str
-    #: The number of jobs that joined it. Duplicates do not count.
     total: int
+    """The number of jobs that joined it. Duplicates do not count."""
     completed: int
     dead: int
-    #: Includes unfinished jobs that were purged.
     cancelled: int
-    #: Whether it has been closed.
+    """Includes unfinished jobs that were purged."""
     closed: bool
+    """Whether it has been closed."""
     began_ms: int
-    #: When its last job ended, or None while jobs remain.
     ended_ms: int | None
+    """When its last job ended, or None while jobs remain."""
 
     @property
     def pending(self) -> int:

@@ -26,39 +26,41 @@ class Run:
     job_id: str
     queue: str
     handler: str
-    #: "completed", "retried", "dead", "snoozed", "interrupted", "cancelled", "superseded" or "discarded". A removal can
-    #: also be "purged", or "cancel_requested" if a worker had the job.
     outcome: str
-    #: 0 for a removal.
+    """"completed", "retried", "dead", "snoozed", "interrupted", "cancelled", "superseded" or "discarded". A removal
+    can also be "purged", or "cancel_requested" if a worker had the job.
+    """
     attempt: int
-    #: The fencing token, which is different for each run of a job.
+    """0 for a removal."""
     token: int
+    """The fencing token, which is different for each run of a job."""
     worker: str
     enqueued_ms: int
-    #: By the worker's clock.
     started_ms: int
-    #: How long the job had been ready.
+    """By the worker's clock."""
     wait_ms: int
+    """How long the job had been ready."""
     duration_ms: float
-    #: None if the worker died.
     cpu_ms: float | None
+    """None if the worker died."""
     group: str = ""
     sequence: str = ""
     args: list[Any] = field(default_factory=list)
     kwargs: dict[str, Any] = field(default_factory=dict)
     result: Any = None
-    #: The exception's type and message.
     error_kind: str = ""
+    """The exception's type and message."""
     error: str = ""
-    #: The last lines that the handler logged or printed.
     logs: tuple[str, ...] = ()
-    #: What the handler added with `current_job().annotate`.
+    """The last lines that the handler logged or printed."""
     details: dict[str, Any] = field(default_factory=dict)
-    #: False if `args` and `kwargs` were not recorded, as with `history="minimal"`.
+    """What the handler added with `current_job().annotate`."""
     has_arguments: bool = True
-    #: Why a run is "snoozed", unless the handler raised `Snooze`: "sleeping", "waiting for NAME", "continued as new" or
-    #: "parked".
+    """False if `args` and `kwargs` were not recorded, as with `history="minimal"`."""
     status: str = ""
+    """Why a run is "snoozed", unless the handler raised `Snooze`: "sleeping", "waiting for NAME", "continued as
+    new" or "parked".
+    """
 
     @property
     def is_attempt(self) -> bool:
@@ -99,12 +101,14 @@ class HistoryGap:
     """Runs that the history has dropped, because of its size or their age. It has all later runs of the same kind."""
 
     queue: str
-    #: "*" if one command removed more jobs than are recorded.
     handler: str
-    #: "completed", "other" for the attempts that did not complete, or "removed" for cancelled, purged and expired jobs.
+    """"*" if one command removed more jobs than are recorded."""
     kind: str
-    #: The dropped runs ended at or before this time.
+    """"completed", "other" for the attempts that did not complete, or "removed" for cancelled, purged and expired
+    jobs.
+    """
     until_ms: int
+    """The dropped runs ended at or before this time."""
 
     @property
     def subject(self) -> str:
@@ -117,10 +121,10 @@ class Runs(list[Run]):
 
     def __init__(self, runs: Iterable[Run] = (), gaps: Iterable[HistoryGap] = (), unexamined: int = 0) -> None:
         super().__init__(runs)
-        #: The most recent first.
         self.gaps = list(gaps)
-        #: How many runs `argument` left out because their handler is unknown, or their arguments are incomplete.
+        """The most recent first."""
         self.unexamined = unexamined
+        """How many runs `argument` left out because their handler is unknown, or their arguments are incomplete."""
 
 
 def final_state(runs: Sequence[Run]) -> str | None:

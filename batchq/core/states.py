@@ -20,42 +20,42 @@ class ResultCode(StrEnum):
     """The result code of a store operation. Expected refusals are returned as codes instead of raised."""
 
     OK = "ok"
-    #: enqueue: the id exists or is still remembered, or the job's unique key is taken.
     KNOWN = "known"
-    #: enqueue: a call with this idempotency key was executed before. Nothing was written.
+    """enqueue: the id exists or is still remembered, or the job's unique key is taken."""
     AGAIN = "again"
-    #: The claim is not the newest, or belongs to another worker. Counted as fenced.
+    """enqueue: a call with this idempotency key was executed before. Nothing was written."""
     STALE = "stale"
-    #: Like STALE, for a resent call whose first try may have succeeded. Not counted.
+    """The claim is not the newest, or belongs to another worker. Counted as fenced."""
     SETTLED = "settled"
-    #: The job had no attempt left, so it is dead instead of delayed.
+    """Like STALE, for a resent call whose first try may have succeeded. Not counted."""
     DEAD = "dead"
-    #: Like DEAD, for a failure as a circuit's probe or while the circuit was open.
+    """The job had no attempt left, so it is dead instead of delayed."""
     DEAD_BEHIND_CIRCUIT = "dead_behind_circuit"
-    #: The job was deleted, because it was waiting or its cancellation had been requested.
+    """Like DEAD, for a failure as a circuit's probe or while the circuit was open."""
     CANCELLED = "cancelled"
-    #: A newer debounced call does this job's work. An unfinished job was deleted, and counts as cancelled.
+    """The job was deleted, because it was waiting or its cancellation had been requested."""
     SUPERSEDED = "superseded"
-    #: cancel: the job is active, so its cancellation has been requested.
+    """A newer debounced call does this job's work. An unfinished job was deleted, and counts as cancelled."""
     MARKED = "marked"
-    #: cancel: the job has already ended.
+    """cancel: the job is active, so its cancellation has been requested."""
     FINISHED = "finished"
-    #: The job's state does not allow the operation.
+    """cancel: the job has already ended."""
     REFUSED = "refused"
-    #: requeue: another job holds this job's unique key.
+    """The job's state does not allow the operation."""
     DUPLICATE = "duplicate"
-    #: The queue has no such job, batch or worker.
+    """requeue: another job holds this job's unique key."""
     UNKNOWN = "unknown"
-    #: The worker has been declared gone, and must register under a new id.
+    """The queue has no such job, batch or worker."""
     SEALED = "sealed"
-    #: claim: the queue is paused.
+    """The worker has been declared gone, and must register under a new id."""
     PAUSED = "paused"
-    #: claim: the worker holds a different number of jobs than it believes. They are listed.
+    """claim: the queue is paused."""
     HELD = "held"
-    #: The job waits for a limiter.
+    """claim: the worker holds a different number of jobs than it believes. They are listed."""
     PARKED = "parked"
-    #: seal: the lease has been renewed since the caller read it.
+    """The job waits for a limiter."""
     RENEWED = "renewed"
+    """seal: the lease has been renewed since the caller read it."""
 
 
 #: The name of ResultCode in earlier releases.

@@ -15,12 +15,12 @@ class Request:
     """An HTTP request, as a source's `receive` function gets it."""
 
     method: str
-    #: The URL as the sender wrote it, with the query. A proxy must pass `Host` and `X-Forwarded-Proto`.
     url: str
-    #: The decoded query parameters. A name that has two different values is left out, but is still in `url`.
+    """The URL as the sender wrote it, with the query. A proxy must pass `Host` and `X-Forwarded-Proto`."""
     query: Mapping[str, str]
-    #: A header is found by its name in any case.
+    """The decoded query parameters. A name that has two different values is left out, but is still in `url`."""
     headers: Mapping[str, str]
+    """A header is found by its name in any case."""
     body: bytes
 
 
@@ -28,10 +28,10 @@ class Request:
 class Accept:
     """Return this from a source's `receive` function to store the request as a job."""
 
-    #: A repeated event with this id creates no second job.
     event_id: str | int | None = None
-    #: A Starlette response to send once the job is stored, also for a repeated event. The default is 202 with JSON.
+    """A repeated event with this id creates no second job."""
     response: Response | None = None
+    """A Starlette response to send once the job is stored, also for a repeated event. The default is 202 with JSON."""
 
     def __post_init__(self) -> None:
         if isinstance(self.event_id, bool) or not isinstance(self.event_id, str | int | None):

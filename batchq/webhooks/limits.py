@@ -19,10 +19,10 @@ _MAX_CAUSES = 10
 class DeliveryFailed(BatchqError):
     """The receiver returned an error or did not respond. The job is retried."""
 
-    #: No connection was made, which counts against the host instead of the endpoint.
     is_unreachable = False
-    #: The seconds that the response's Retry-After header asks for.
+    """No connection was made, which counts against the host instead of the endpoint."""
     retry_after_s: float | None = None
+    """The seconds that the response's Retry-After header asks for."""
 
 
 class SenderFailed(DeliveryFailed):

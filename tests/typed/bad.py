@@ -108,3 +108,5 @@ deliver.options(priority=1).amap([3])  # E
 deliver.map(["u"], order=False)  # E
 plain.map(["u"])  # E
 next(deliver.map(["u"], return_exceptions=True)).upper()  # E
+app.import_file("a.csv", deliver, only_chnaged=True)  # E
+app.import_file("a.csv", deliver, rename="A=b")  # E

@@ -5,8 +5,22 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Coroutine
 from datetime import UTC, datetime, timedelta
 from typing import Any, assert_type
+from uuid import uuid4
 
-from batchq import App, Job, JobDead, JobRef, ResultGone, State, Word, current_job, exponential, fixed, full_jitter
+from batchq import (
+    App,
+    BatchJob,
+    Job,
+    JobDead,
+    JobRef,
+    ResultGone,
+    State,
+    Word,
+    current_job,
+    exponential,
+    fixed,
+    full_jitter,
+)
 
 app = App("memory:", lease="30s", fallback=None)
 
@@ -126,3 +140,14 @@ def urgent(size: int) -> int:
 assert_type(urgent.enqueue_in("5m", 1).result("1m"), int)
 app.enqueue(urgent, [1])
 app.runs(handler=urgent, since="1h")
+
+
+@app.job(batch=100, rate="500/s", limit=200, key=lambda shop: shop)
+def insert(jobs: list[BatchJob]) -> None: ...
+
+
+app.import_file("a.csv", insert, name=uuid4(), group=7, rename={"A": "b"}, drop=None, delay="5m")
+assert_type(app.get(uuid4()), Job | None)
+assert_type(app.cancel(uuid4()), Word)
+assert_type(app.requeue([uuid4(), 7]), list[Word])
+app.get_workflow(uuid4())

@@ -51,8 +51,8 @@ class Workflow(StepBuilder):
                 f"Invalid idempotency_key {idempotency_key!r:.60}. Use a string of 1 to {MAX_KEY} characters."
             )
         self.id, self.name = new_id(), name
-        #: Whether this object submitted the workflow. False if an earlier one holds its idempotency key.
         self.created = False
+        """Whether this object submitted the workflow. False if an earlier one holds its idempotency key."""
         self._key = idempotency_key
         self._job = job_here()
         self._keep_ms = None if keep is None else min(check_duration(keep, "keep"), MAX_KEEP_MS)

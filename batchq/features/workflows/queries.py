@@ -43,13 +43,13 @@ class WorkflowStats:
     """A snapshot of a workflow."""
 
     id: str
-    #: The queue of its first step, where the graph is stored.
     queue: str
+    """The queue of its first step, where the graph is stored."""
     name: str
     state: WorkflowState
     total: int
-    #: The number of steps in each state.
     counts: dict[StepState, int]
+    """The number of steps in each state."""
     created_ms: int
     ended_ms: int | None
 
@@ -67,21 +67,21 @@ class StepInfo:
     """A snapshot of a step."""
 
     index: int
-    #: The id of its job.
     id: str
-    #: The handler's name.
+    """The id of its job."""
     job: str
+    """The handler's name."""
     queue: str
     state: StepState
-    #: The indexes of the steps that it depends on.
     after: list[int]
-    #: The index of the step that added it while running.
+    """The indexes of the steps that it depends on."""
     added_by: int | None
-    #: The state of its job, if it is enqueued or failed and the job exists.
+    """The index of the step that added it while running."""
     job_state: str | None = None
+    """The state of its job, if it is enqueued or failed and the job exists."""
     reason: str = ""
-    #: The type and message of its job's last error, or why the step failed without one.
     error: str = ""
+    """The type and message of its job's last error, or why the step failed without one."""
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)

@@ -162,7 +162,9 @@ SECTIONS: dict[str, list[Entry | str]] = {
         Entry("core.registry.WhenFull"),
         Entry("backoff.BackoffLike"),
         Entry("handler.Item"),
+        Entry("job.AnyId"),
         Entry("core.registry.Named", only=()),
         Entry("webhooks.handler.DeliveryOptions"),
+        Entry("features.imports.arguments.ImportArguments"),
     ],
 }

@@ -1,0 +1,206 @@
+"""The keyword arguments of `App.import_file`: their types, their conversion to `Options`, and the errors about them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import fields
+from os import PathLike
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from batchq.core import hints
+from batchq.core.durations import Duration
+from batchq.core.options import Attempts, check_options
+from batchq.core.policy import Label
+from batchq.errors import BatchqError, milliseconds
+from batchq.features.imports.request import Options
+from batchq.handler import Call
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+
+class ImportArguments(TypedDict, total=False):
+    """The options of `App.import_file`. None selects the default."""
+
+    queue: str | None
+    """The jobs' queue. Defaults to the handler's."""
+    format: str | None
+    """One of "csv", "tsv", "ndjson", "json", "xlsx" and "parquet". Detected by default."""
+    encoding: str | None
+    """The text encoding. Detected by default."""
+    delimiter: str | None
+    """The cell separator of a CSV file. Detected by default."""
+    quote: str | None
+    """The quote character of a CSV file, or "none" if it has no quoting."""
+    escape: str | None
+    """How a CSV file escapes quotes: "backslash" or "none". Detected by default."""
+    short_rows: bool | None
+    """Read missing cells at the end of a CSV row as empty."""
+    header: bool | None
+    """Whether the table has a header row. Defaults to True, unless `columns` is given."""
+    columns: str | Sequence[str] | None
+    """The column names. With `header=True`, they replace the file's names."""
+    skip_lines: int | None
+    """The number of lines above the table. Detected by default."""
+    sheet: str | None
+    """The name of the sheet to import, if a workbook has several."""
+    json_key: str | None
+    """The array of rows in a JSON file, such as "data.items", or "." for whole objects."""
+    select: str | Sequence[str] | None
+    """Pass only these columns."""
+    drop: str | Sequence[str] | None
+    """Leave these columns out."""
+    rename: Mapping[str, str] | None
+    """Pass columns under other names, as in `{"E-Mail": "email"}`."""
+    ignore_extra: bool | None
+    """Ignore columns that the handler lacks, and options that the file has no use for."""
+    types: str | Mapping[str, str] | None
+    """Column types, as in `{"count": "int"}`, or "handler" to use its annotations. By default, cells are text."""
+    decimal: str | None
+    """The decimal mark: "point" or "comma". Detected by default."""
+    date_order: str | None
+    """One of "dmy", "mdy" and "ymd". Detected by default."""
+    positional: bool | None
+    """Pass a row as positional arguments. By default, values that have names are passed by keyword."""
+    envelope: bool | None
+    """Each object describes a whole job, as `batchq export` writes it."""
+    new_ids: bool | None
+    """With `envelope`, generate new job ids."""
+    id_column: str | None
+    """The column or key to use as the job id."""
+    id_prefix: str | None
+    """Put this before each id from `id_column`."""
+    priority: int | None
+    """From -100 to 100. Higher runs first. Defaults to the handler's."""
+    delay: Duration | None
+    """Delay the jobs by this long."""
+    max_attempts: Attempts | None
+    """Attempts before a job is dead. Defaults to the handler's."""
+    group: Label | None
+    """The group of every job, which also names the import's owner."""
+    group_column: str | None
+    """The column or key that names each row's group."""
+    weight: int | None
+    """The group's share of the workers, relative to other groups."""
+    sequence: Label | None
+    """Run the jobs one at a time, in order, in this sequence."""
+    sequence_column: str | None
+    """The column or key that names each row's sequence."""
+    halt_on_dead: bool | None
+    """Stop a sequence while one of its jobs is dead."""
+    metadata: Mapping[str, Any] | None
+    """Metadata for every job, which also names the import's owner."""
+    on_complete: Call[..., Any] | str | None
+    """A handler to enqueue when all the jobs have ended."""
+    pack: bool | None
+    """For a batch handler, store many rows in each job, which is much faster."""
+    strict: bool | None
+    """Stop at the first rejected row."""
+    allow_rejects: bool | None
+    """Import the file even if most of its first rows are rejected."""
+    dry_run: bool | None
+    """Validate the file without enqueueing any job."""
+    name: str | int | UUID | PathLike[str] | None
+    """Identify the import by this name, on all hosts, instead of its path."""
+    restart: bool | None
+    """Enqueue every row, including those already imported."""
+    only_changed: bool | None
+    """Leave out the rows that the last import of this file had too."""
+    state_dir: str | PathLike[str] | None
+    """The folder for the import's state. By default, it is beside the spool."""
+    max_pending: int | None
+    """Wait while the queue has this many pending jobs. Defaults to the setting."""
+    retry_for: Duration | None
+    """How long to keep trying while the store is unavailable. Defaults to 30 seconds."""
+
+
+_DURATIONS = {"delay": "delay_ms", "retry_for": "patience_ms"}
+_NAME_LISTS = ("columns", "select", "drop")
+#: What to write instead of the flags of `batchq import` that are not keywords.
+_FLAGS = {
+    "id": "Use id_column.",
+    "in": "Use delay.",
+    "args": "Use positional=True.",
+    "kwargs": "Use positional=False.",
+    "no_header": "Use header=False.",
+    "job": "Pass the handler as the second argument.",
+    "results": "Call wait() and then results() on the import that is returned.",
+    **dict.fromkeys(("follow", "wait"), "Call wait() on the import that is returned."),
+    **dict.fromkeys(("failed", "rejects"), "Call wait() and then failed() on the import that is returned."),
+    **dict.fromkeys(("url", "prefix"), "Pass it to App()."),
+}
+
+
+def options_from(job: str | None, keywords: Mapping[str, Any]) -> Options:
+    """Raises TypeError for an unknown keyword, or ConfigError."""
+    given = dict(keywords)
+    for name in ("select", "drop", "rename", *_DURATIONS):
+        if given.get(name) is None:
+            given.pop(name, None)
+    if isinstance(types := given.get("types"), Mapping):
+        given["types"] = ",".join(f"{column}:{kind}" for column, kind in types.items())
+    for name in _NAME_LISTS:
+        if isinstance(given.get(name), str):
+            given[name] = given[name].split(",")
+    for name, option in _DURATIONS.items():
+        if name in given:
+            given[option] = milliseconds(given.pop(name), name)
+    given |= check_options({name: given[name] for name in ("priority", "max_attempts") if given.get(name) is not None})
+    if unknown := given.keys() - {one.name for one in fields(Options) if one.name != "job"}:
+        name = min(unknown)
+        hint = _FLAGS.get(name) or hints.closest(name, ImportArguments.__annotations__)
+        raise TypeError(f"import_file: unknown option {name!r}. {hint or 'See ImportArguments in the API reference.'}")
+    if not isinstance(given.get("id_prefix") or "", str):
+        # The import would not fail, but reject every row.
+        raise TypeError(f"import_file: id_prefix: expected a string, found {given['id_prefix']!r:.60}")
+    return Options(job=job, **given)
+
+
+def _is(*classes: type) -> Callable[[object], bool]:
+    return lambda value: isinstance(value, classes)
+
+
+def _is_names(value: object) -> bool:
+    return isinstance(value, str | list | tuple) and all(isinstance(name, str) for name in value)
+
+
+def _is_renaming(value: object) -> bool:
+    return isinstance(value, Mapping) and _is_names([*value, *value.values()])
+
+
+#: The options that nothing else checks, with a test of their type and its description.
+_EXPECTED: list[tuple[Sequence[str], Callable[[object], bool], str]] = [
+    (["rename"], _is_renaming, 'a dict such as {"Old name": "new_name"}'),
+    (["types"], _is(str, Mapping), '"handler", or a dict such as {"count": "int"}'),
+    (_NAME_LISTS, _is_names, "a list of column names"),
+    (["id_column", "group_column", "sequence_column"], _is(str), "the name of one column"),
+    (["sheet"], _is(str), "the name of one sheet"),
+    (["skip_lines", "max_pending"], _is(int), "a whole number"),
+    (["on_complete"], _is(str, Call), "a handler or its name"),
+    (["state_dir"], _is(str, PathLike), "a path"),
+    (["header", "ignore_extra"], _is(int), "True or False"),
+    (["delimiter", "quote", "json_key"], _is(str), "a string"),
+]
+
+
+@contextmanager
+def explain_wrong_types(keywords: Mapping[str, Any]) -> Iterator[None]:
+    """If the block fails with one of Python's own errors, name the options whose values have the wrong type.
+
+    They are not refused beforehand, because many such values work, such as a float for `max_pending`.
+    """
+    try:
+        yield
+    except BatchqError:
+        raise
+    except (TypeError, AttributeError, ValueError) as error:
+        wrong = [
+            f"{name}: expected {expected}, found {keywords[name]!r:.60}"
+            for names, fits, expected in _EXPECTED
+            for name in names
+            if keywords.get(name) is not None and not fits(keywords[name])
+        ]
+        if not wrong:
+            raise
+        raise TypeError(f"import_file: {'; '.join(wrong)}") from error
