@@ -93,6 +93,7 @@ def metrics(queues: tuple[str, ...], port: int | None, host: str, url: str | Non
     """
     names = list(map(check_queue, queues))
     with open_app(url, prefix, only_look=port is None) as opened, selectors.DefaultSelector() as selector:
+        opened.producer.reads_in_threads = True
         # The last one counts. A slow import adds its app while the server is running.
         apps = [opened]
         attach_outbox(opened, apps.append)

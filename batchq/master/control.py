@@ -128,7 +128,12 @@ class LoopServer(Task, ABC):
     def run(self) -> None:
         now = monotonic()
         for client in [client for client in self._clients if now >= client.until]:
+            if client.reply is not None:
+                self.on_slow_reply()
             self._disconnect(client)
+
+    def on_slow_reply(self) -> None:
+        """Called when a client is disconnected because its reply was not ready within CLIENT_S."""
 
     def _disconnect(self, client: ControlClient) -> None:
         self._clients.remove(client)

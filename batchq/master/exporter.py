@@ -19,8 +19,8 @@ from batchq._version import __version__
 from batchq.core.store import Store
 from batchq.errors import StoreError
 from batchq.features.metrics import CONTENT_TYPE, read_metrics, render, require_prometheus
-from batchq.master.control import ControlClient, LoopServer
-from batchq.master.tasks import Task
+from batchq.master.control import CLIENT_S, ControlClient, LoopServer
+from batchq.master.tasks import LOG_AGAIN_S, Task
 from batchq.system.listening import listen
 from batchq.system.meters import BOUNDS_S, ENDS, Counts, Histogram, Meters
 
@@ -53,6 +53,7 @@ class MetricsServer(LoopServer):
         self.port: int = listening.getsockname()[1]
         self._store = store
         self._queues = queues
+        self._warnings = log.Throttle(LOG_AGAIN_S)
         super().__init__(listening, selector)
 
     def _health(self) -> Health:
@@ -67,6 +68,14 @@ class MetricsServer(LoopServer):
 
     def too_long(self) -> bytes:
         return _response(431, "the request is too long\n")
+
+    def on_slow_reply(self) -> None:
+        why = (
+            f"A scrape was given up, because reading the queues took more than {CLIENT_S:g} s. "
+            "`batchq metrics --port` reads several queues at once, and its -q limits them."
+        )
+        if self._warnings.allows(why):
+            log.event("warning", "metrics_failed", why=why)
 
     def answer(self, client: ControlClient) -> Iterator[bytes]:
         words = client.received.split(b"\n", 1)[0].split()
