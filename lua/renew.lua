@@ -6,15 +6,19 @@
 -- Returns a list with a code per worker ('ok', 'sealed' or 'unknown'), 1 if the queue has work within one lease period,
 -- 1 if some lease has expired, and then each such job's worker, id and token.
 local claims, clock, leases, numbers = require('claims'), require('clock'), require('leases'), require('numbers')
+local WORKERS_PER_COMMAND = 480
 local lease_ms = tonumber(ARGV[1])
 
 require('meta').allow_writes()
 local codes = {}
-for first = 2, #ARGV, 480 do
-  local renewed, ends = {}, numbers.format(clock.after(lease_ms))
-  for _, score in ipairs(redis.call('ZMSCORE', K.leases, unpack(ARGV, first, math.min(#ARGV, first + 479)))) do
-    codes[#codes + 1] = leases.status_of(score)
-    if codes[#codes] == 'ok' then renewed[#renewed + 1], renewed[#renewed + 2] = ends, ARGV[#codes + 1] end
+for first = 2, #ARGV, WORKERS_PER_COMMAND do
+  local workers = {unpack(ARGV, first, math.min(#ARGV, first + WORKERS_PER_COMMAND - 1))}
+  local ends = numbers.format(clock.after(lease_ms))
+  local renewed = {}
+  for i, score in ipairs(redis.call('ZMSCORE', K.leases, unpack(workers))) do
+    local code = leases.status_of(score)
+    codes[#codes + 1] = code
+    if code == 'ok' then renewed[#renewed + 1], renewed[#renewed + 2] = ends, workers[i] end
   end
   if #renewed > 0 then redis.call('ZADD', K.leases, unpack(renewed)) end
 end

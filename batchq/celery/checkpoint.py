@@ -7,13 +7,13 @@ it: a worker that has lost the job ends there, and the job's next attempt knows 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import takewhile
 from typing import Any
 
 from batchq.celery.messages import Record
 from batchq.celery.outcomes import Outcome
 from batchq.context import save_cursor_now, save_cursor_with_next
+from batchq.core.store import EnqueuedTotal
 from batchq.job import Job
 from batchq.system.identity import records_starts
 
@@ -82,19 +82,20 @@ class TaskCheckpoint:
         """Whether a task without acks_late was lost while it waited in a worker."""
         return self.last_error.get("kind") == LOST and self.knows_starts and not self.has_started
 
-    def save(self, token: int, *, now: bool = True, counted: str = "") -> tuple[int, int] | None:
+    def save(self, token: int, *, now: bool = True, total_of: str | None = None) -> EnqueuedTotal | None:
         """With `now`, raises Yielded if this worker has lost the job. batchq 0.3.0 reads the first three keys."""
-        save = partial(save_cursor_now, counted=counted) if now else save_cursor_with_next
-        return save(
-            {
-                "token": 0 if self.retry_due is None else token,
-                "due": self.retry_due,
-                "changes": self.changes,
-                "seen": self.seen,
-                "started": self.has_started,
-                "outcome": self.outcome and self.outcome._asdict(),
-            }
-        )
+        cursor = {
+            "token": 0 if self.retry_due is None else token,
+            "due": self.retry_due,
+            "changes": self.changes,
+            "seen": self.seen,
+            "started": self.has_started,
+            "outcome": self.outcome and self.outcome._asdict(),
+        }
+        if now:
+            return save_cursor_now(cursor, total_of)
+        save_cursor_with_next(cursor)
+        return None
 
 
 def saved_outcome(job: Job) -> Outcome | None:

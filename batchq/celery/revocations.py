@@ -18,6 +18,7 @@ from celery.worker import state
 
 from batchq.app import App
 from batchq.core.states import State
+from batchq.core.store import EnqueuedTotal
 from batchq.errors import StoreError, StoreUnavailable
 from batchq.job import Job
 
@@ -91,19 +92,21 @@ class Reader:
         """Whether a command has turned events on or off. None if there is no recent one."""
         return None if self._switch is None or self.switch_age_ms > KEEP_S * 1000 else self._switch
 
-    def queue_if_due(self, enqueued_ms: int) -> str:
-        """Return the queue whose total must be read before a task that was sent at this time, or ""."""
-        return "" if enqueued_ms < self._read_ms and time.monotonic() < self._due else QUEUE
+    def is_due(self, enqueued_ms: int) -> bool:
+        """Return whether the revocations must be checked before a task that was sent at this time."""
+        return enqueued_ms >= self._read_ms or time.monotonic() >= self._due
 
-    def confirm(self, total: int, read_ms: int) -> bool:
-        """Take a total that another call has just read. Return whether there are no new revocations."""
-        if is_current := total == self._seen:
-            self._read_ms, self._due = read_ms, time.monotonic() + REFRESH_S
-        return is_current
+    def confirm(self, total: EnqueuedTotal) -> bool:
+        """Take the total of QUEUE that another call has just read. Return whether there are no new revocations."""
+        if total.jobs != self._seen:
+            return False
+        self._read_ms = total.read_ms
+        self._due = time.monotonic() + REFRESH_S
+        return True
 
     def refresh(self, enqueued_ms: int, *, force: bool) -> None:
         """Use `force` for a task that was delayed, because revoking it makes it due at once."""
-        if not force and not self.queue_if_due(enqueued_ms):
+        if not force and not self.is_due(enqueued_ms):
             return
         # During an outage, tasks run with the revocations that are known.
         self._read_ms = enqueued_ms + 1

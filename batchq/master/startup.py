@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 
 from batchq import log
@@ -34,18 +33,24 @@ def connect(parts: PoolParts, tasks: TaskSet) -> tuple[str, list[str]] | None:
         server, warnings = store.info().version, store.warnings()
         first, *others = parts.queues[: maintenance.FEW_QUEUES]
         _check_queue(tasks.access, first, is_reload=is_reload)
-        # One call checks the others. If it fails, separate calls tell why.
-        with suppress(QueueUnavailable, StoreCorrupt, StoreVersion, InternalError):
-            if others and store.heartbeat(others, (), parts.settings.lease_ms):
-                others = []
-        for queue in others:
-            _check_queue(tasks.access, queue, is_reload=is_reload)
+        if others and not _are_usable(parts, others):
+            for queue in others:
+                _check_queue(tasks.access, queue, is_reload=is_reload)
     except StoreUnavailable as error:
         tasks.access.record_outage(error, began)
         # With a fallback spool, jobs are accepted meanwhile, so the pool waits for the store.
         has_fallback = parts.settings.fallback and store.traits.kind == "redis"
         return ("", []) if is_reload or (has_fallback and not isinstance(error, StoreDenied)) else None
     return server, warnings + (tasks.drain.warnings() if tasks.drain else [])
+
+
+def _are_usable(parts: PoolParts, queues: list[str]) -> bool:
+    """Check several queues in one round trip, which cannot tell which of them has a problem."""
+    try:
+        parts.store.heartbeat(queues, (), parts.settings.lease_ms)
+    except (QueueUnavailable, StoreCorrupt, StoreVersion, InternalError):
+        return False
+    return True
 
 
 def _check_queue(access: Access, queue: str, *, is_reload: bool) -> None:

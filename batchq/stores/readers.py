@@ -15,6 +15,11 @@ T = TypeVar("T")
 
 #: Each thread opens a connection, which does not pay for fewer queues.
 MIN_QUEUES_PER_THREAD = 2
+#: The extra connections are closed this long after a query. A page makes several queries, which share them.
+KEEP_CONNECTIONS_S = 0.25
+
+#: The timers that will close each store's extra connections.
+_timers: dict[Store, threading.Timer] = {}
 
 
 def map_queues(store: Store, query: Callable[[str], T], queues: Iterable[str]) -> Iterator[T]:
@@ -29,24 +34,38 @@ def map_queues(store: Store, query: Callable[[str], T], queues: Iterable[str]) -
     try:
         for _ in range(threads):
             # After Ctrl-C, Python would wait for the threads of a ThreadPoolExecutor.
-            threading.Thread(target=_read, args=(query, waiting), name="batchq-reader", daemon=True).start()
+            threading.Thread(target=_read, args=(store, query, waiting), name="batchq-reader", daemon=True).start()
         for future in futures:
             yield future.result()
     finally:
         waiting.clear()
 
 
-def _read(query: Callable[[str], T], waiting: deque[tuple[str, Future[T]]]) -> None:
+def _read(store: Store, query: Callable[[str], T], waiting: deque[tuple[str, Future[T]]]) -> None:
     while True:
         try:
             queue, future = waiting.popleft()
         except IndexError:
+            _close_connections_soon(store)
             return
         try:
             future.set_result(query(queue))
         except BaseException as error:  # noqa: BLE001 - the caller raises it
             waiting.clear()
             future.set_exception(error)
+
+
+def _close_connections_soon(store: Store) -> None:
+    def close() -> None:
+        _timers.pop(store, None)
+        store.close_spare_connections()
+
+    earlier = _timers.get(store)
+    if earlier is not None:
+        earlier.cancel()
+    timer = _timers[store] = threading.Timer(KEEP_CONNECTIONS_S, close)
+    timer.daemon = True
+    timer.start()
 
 
 def each_queue(store: Store, query: Callable[[str], T], queues: Iterable[str]) -> tuple[dict[str, T], dict[str, str]]:
