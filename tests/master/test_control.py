@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,8 +17,8 @@ from batchq.master.control import MAX_CLIENTS, ask
 from batchq.system.pidfile import PidFile
 from tests.support.commands import CommandResult
 from tests.support.pool_commands import call
-from tests.support.rig import Pool, Rig, opened
-from tests.support.servers import Server, flavours
+from tests.support.rig import Pool, Rig
+from tests.support.servers import Server
 from tests.support.snippets import HELD
 from tests.support.waiting import DEADLINE_S
 
@@ -188,16 +187,6 @@ def test_socket_works_with_a_path_longer_than_a_unix_socket_address(redis_rig: R
     assert ask(str(folder / "pool.pid.sock"), {"do": "status"})["pid"] == pool.pid
     assert pool.stop() == 0
     assert not list(folder.iterdir())
-
-
-@pytest.fixture
-def durable_redis(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
-    server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
-    try:
-        with opened(tmp_path, server.flavour, server.url, prefix) as rig:
-            yield rig, server
-    finally:
-        server.stop()
 
 
 @pytest.mark.process

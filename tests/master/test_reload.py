@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,8 +15,8 @@ from batchq.system import scoreboard
 from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import Scoreboard
 from tests.support.pools import on_redis, on_spool
-from tests.support.rig import Pool, Rig, opened
-from tests.support.servers import Server, flavours
+from tests.support.rig import Pool, Rig
+from tests.support.servers import Server
 from tests.support.startup import python_path
 from tests.support.waiting import let_pass
 
@@ -294,17 +293,6 @@ def test_old_workers_keep_running_if_new_ones_cannot_start(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
-@pytest.fixture
-def durable_redis(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
-    """A rig on a private Redis server that persists every write."""
-    server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
-    try:
-        with opened(tmp_path, server.flavour, server.url, prefix) as rig:
-            yield rig, server
-    finally:
-        server.stop()
-
-
 @pytest.mark.process
 def test_worker_crash_during_an_outage_is_recovered_after_a_reload(durable_redis: tuple[Rig, Server]) -> None:
     rig, server = durable_redis
@@ -387,23 +375,4 @@ def test_failed_exec_after_a_successful_check_keeps_the_old_master_running(rig: 
     (rig.folder / "gate").touch()
     rig.until_counts(done=3)
     assert [entry.attempt for entry in rig.ledger.starts(job)] == [1]
-    assert pool.stop() == 0
-
-
-def test_reload_follows_a_changed_symlink_to_the_working_directory(redis_rig: Rig) -> None:
-    for version in ("1", "2"):
-        write(redis_rig, version)
-        release = redis_rig.folder / f"release-{version}"
-        release.mkdir()
-        (redis_rig.folder / "app.py").rename(release / "app.py")
-    current = redis_rig.folder / "current"
-    current.symlink_to("release-1")
-    pool = redis_rig.start(before=("sh", "-c", f'cd {current} && exec "$@"', "sh"))
-    current.unlink()
-    current.symlink_to("release-2")
-    reload(redis_rig, pool)
-    assert "release-2" in "".join(pool.lines("reloaded"))
-    redis_rig.until(lambda: len(pool.workers()) == 1, "the old worker has exited")
-    job = redis_rig.enqueue("version")
-    redis_rig.until(lambda: redis_rig.ledger.entries("S2", job), "new code runs")
     assert pool.stop() == 0

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.rig import Rig, opened
-from tests.support.servers import Servers, flavours
+from tests.support.servers import Server, Servers, flavours
 
 STORES = (*flavours(), "spool")
 
@@ -38,3 +38,14 @@ def redis_rig(
     """A rig on each Redis flavour."""
     with opened(tmp_path, request.param, servers.get(request.param).url, prefix) as made:
         yield made
+
+
+@pytest.fixture
+def durable_redis(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
+    """A rig on a private Redis server that persists every write."""
+    server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
+    try:
+        with opened(tmp_path, server.flavour, server.url, prefix) as rig:
+            yield rig, server
+    finally:
+        server.stop()
