@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -240,3 +241,34 @@ def test_printed_line_reaches_a_pipe_at_once_and_in_one_write(unbuffered):
     )
     env = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
     assert subprocess.run([sys.executable, "-c", code], env=env, capture_output=True).stdout == b"other\none line\n"
+
+
+STALLED = """
+import os, socket, sys
+from batchq.system import streams
+
+socket.setdefaulttimeout(3600)
+streams.WRITE_TIMEOUT_S = 0.01
+streams._reopen_nonblocking = lambda fd: None  # As for another user's pipe.
+streams.secure()
+for number in range(30_000):
+    print("paid invoice", number)
+assert os.get_blocking(1), "the writes of subprocesses would fail"
+os.dup2(2, 1)
+print("redirected")
+"""
+
+
+@needs_proc
+@pytest.mark.process
+@pytest.mark.parametrize("kind", ["socket", "pipe"])
+def test_stalled_reader_loses_only_the_lines_that_do_not_fit_its_buffer(kind):
+    reader, writer = os.pipe() if kind == "pipe" else (end.detach() for end in socket.socketpair())
+    command = [sys.executable, "-X", "dev", "-c", STALLED]
+    done = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, text=True, timeout=DEADLINE_S)
+    os.close(writer)
+    with open(reader) as log:
+        lines = log.read().splitlines()
+    assert (done.returncode, done.stderr) == (0, "redirected\n")
+    assert 150 <= len(lines) < 30_000
+    assert lines == [f"paid invoice {number}" for number in range(len(lines))]
