@@ -27,8 +27,8 @@ class Run:
     queue: str
     handler: str
     outcome: str
-    """"completed", "retried", "dead", "snoozed", "interrupted", "cancelled", "superseded" or "discarded". A removal
-    can also be "purged", or "cancel_requested" if a worker had the job.
+    """One of "completed", "retried", "dead", "snoozed", "interrupted", "cancelled", "superseded" or "discarded".
+    A removal can also be "purged", or "cancel_requested" if a worker had the job.
     """
     attempt: int
     """0 for a removal."""
@@ -102,10 +102,10 @@ class HistoryGap:
 
     queue: str
     handler: str
-    """"*" if one command removed more jobs than are recorded."""
+    """It is "*" if one command removed more jobs than are recorded."""
     kind: str
-    """"completed", "other" for the attempts that did not complete, or "removed" for cancelled, purged and expired
-    jobs.
+    """Either "completed", "other" for the attempts that did not complete, or "removed" for cancelled, purged and
+    expired jobs.
     """
     until_ms: int
     """The dropped runs ended at or before this time."""

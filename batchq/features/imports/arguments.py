@@ -135,7 +135,7 @@ _FLAGS = {
 def options_from(job: str | None, keywords: Mapping[str, Any]) -> Options:
     """Raises TypeError for an unknown keyword, or ConfigError."""
     given = dict(keywords)
-    for name in ("select", "drop", "rename", *_DURATIONS):
+    for name in ("select", "drop", "rename", "id_prefix", *_DURATIONS):
         if given.get(name) is None:
             given.pop(name, None)
     if isinstance(types := given.get("types"), Mapping):
@@ -151,7 +151,7 @@ def options_from(job: str | None, keywords: Mapping[str, Any]) -> Options:
         name = min(unknown)
         hint = _FLAGS.get(name) or hints.closest(name, ImportArguments.__annotations__)
         raise TypeError(f"import_file: unknown option {name!r}. {hint or 'See ImportArguments in the API reference.'}")
-    if not isinstance(given.get("id_prefix") or "", str):
+    if given.get("id_column") is not None and not isinstance(given.get("id_prefix", ""), str):
         # The import would not fail, but reject every row.
         raise TypeError(f"import_file: id_prefix: expected a string, found {given['id_prefix']!r:.60}")
     return Options(job=job, **given)

@@ -63,8 +63,8 @@ def test_none_and_loosely_typed_values_work(load, options):
 )
 def test_value_of_the_wrong_type_is_named_and_can_be_corrected(load, name, value):
     with pytest.raises(TypeError, match=f"import_file: {name}: expected .*, found"):
-        load(**{name: value})
-    assert len(load()) == 1
+        load(**{"id_column": "name", name: value})
+    assert len(load(id_column="name")) == 1
 
 
 @pytest.mark.parametrize(
