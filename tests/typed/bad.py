@@ -74,7 +74,7 @@ print(current_job(required=False).id)  # E
 async def waits() -> None:
     ref = await deliver.aenqueue_in(5, 3)  # E
     print(await ref.aresult() + 1)  # E
-    await app.aget(3)  # E
+    await app.aget(3.5)  # E
     await app.aenqueue("deliver", ["u"], priority=1)
     async for job in app.ajobs(state="dead"):
         print(job.nothing)  # E

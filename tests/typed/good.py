@@ -149,5 +149,5 @@ def insert(jobs: list[BatchJob]) -> None: ...
 app.import_file("a.csv", insert, name=uuid4(), group=7, rename={"A": "b"}, drop=None, delay="5m")
 assert_type(app.get(uuid4()), Job | None)
 assert_type(app.cancel(uuid4()), Word)
-assert_type(app.requeue([uuid4(), 7]), list[Word])
+assert_type(app.cancel([uuid4(), 7]), list[Word])
 app.get_workflow(uuid4())
