@@ -7,6 +7,9 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
+#: A narrower piece of a line would be a speck, so it is drawn as a bar.
+MIN_LINE_WIDTH = 20
+
 
 class Chart(NamedTuple):
     #: The value at the top edge.
@@ -36,8 +39,9 @@ def line_chart(steps: Sequence[Any], field: str = "") -> Chart:
             path = "M" + " ".join(
                 f"{x:.1f},{y:.1f}" for x, y in ((left, points[0][1]), *points, (right, points[-1][1]))
             )
-            line += path
-            area += f"{path}V100H{left:.1f}Z"
+            outline = f"{path}V100H{left:.1f}Z"
+            line += outline if right - left < MIN_LINE_WIDTH else path
+            area += outline
     return Chart(top, line, area, [value and round(value, 3) for value in values])
 
 

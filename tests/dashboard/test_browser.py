@@ -166,6 +166,7 @@ def test_demo_fills_every_page_at_phone_width(page, tmp_path):
             for name in (
                 "backoff",
                 "batches",
+                "imports",
                 "workflows",
                 "workers",
                 "schedules",

@@ -58,13 +58,14 @@ def test_overview_shows_rates_drain_time_and_spools(app, jobs, backend, client):
     app.cancel([ref.id for ref in refs[:2]])
     backend.advance(10_000)
     app.store.publish("master", {"host": "web-1", "spooled": 1200}, 3_600_000)
-    assert "default no pool 6 0 0 0 0 0 0 10s 30s" in client.text("/")
+    assert "default no pool 6 0 0 0 0 0 0 0 10s 30s" in client.text("/")
     assert client.get("/overview.json").json()["spooled"]["web-1"] == 1200
     client.press("/", "Pause")
     assert jobs.run_pending() == []
     client.press("/", "Resume")
     jobs.run_pending()
-    assert "default 0 0 0 0 0 0.6 0" in client.text("/")
+    assert "default 0 0 0 0 0 6 0.6 0" in client.text("/")
+    assert "Completed 6" in client.text("/")
 
 
 def test_job_can_be_retried_requeued_and_cancelled(app, jobs, client):

@@ -147,7 +147,8 @@ def schedules(site, size):
 def queue_samples(site, size):
     for n in range(size // 20):
         site.enqueue(1, queue=f"q{n}")
-    return sliced(QueueSampling(site.access, tuple)), lambda: site.store.monitor().samples("q0", range(1000))
+    task = QueueSampling(site.access, tuple, Meters(1, 1))
+    return sliced(task), lambda: site.store.monitor().samples("q0", range(1000))
 
 
 def handler_statistics(site, size):

@@ -21,6 +21,7 @@ def run(url: str | None, *, port: int, keep: bool) -> int:
         say(f"Simulating a shop on {place.shown}")
         shop.take_orders()
         shop.update_catalog()
+        shop.import_prices(place.folder)
         for queue in app.store.queues():
             record(app.store, queue)
         with DemoPool(place.folder, workers=4, burst=False):

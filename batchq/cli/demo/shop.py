@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 import time
+from pathlib import Path
 
 from batchq import App, Breaker, Dead, Step, current_job, exponential
 
@@ -78,6 +79,22 @@ def update_catalog() -> None:
         resize_image.enqueue_many((f"photos/{number}.jpg",) for number in range(150))
     with app.workflow("Sales report") as flow:
         flow.add(publish_report, flow.add(list_regions))
+
+
+@app.job(name="set_price", queue="catalog", timeout=60, rate="20/s")
+def set_price(sku: str, cents: int) -> None:
+    if cents <= 0:
+        raise Dead(f"The price of {sku} must be positive")
+
+
+def import_prices(folder: Path) -> None:
+    """Import a price list, of which one row is rejected and one job dies."""
+    rows = [f"SKU-{number},{random.randrange(500, 20_000)}" for number in range(1000)]
+    rows[40] = "SKU-40,on request"
+    rows[70] = "SKU-70,0"
+    path = folder / "prices.csv"
+    path.write_text("\n".join(["sku,cents", *rows, ""]), encoding="utf-8")
+    app.import_file(path, set_price, types="handler", state_dir=folder / "imports")
 
 
 app.schedule(take_orders, every=2, overlap=False)

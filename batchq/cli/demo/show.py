@@ -63,6 +63,7 @@ def as_text(found: DemoSummary, place: Workspace) -> None:
         if found.ended.log:
             say(f"End of the worker log:\n{found.ended.log}")
     write("\n" + "\n".join(_next_steps(place)) + "\n")
+    write("To watch jobs and an import in a browser, run `batchq demo --dashboard`. It needs the dashboard extra.\n")
 
 
 def _remarks(found: DemoSummary) -> Iterator[str]:

@@ -5,7 +5,7 @@ Samples hold running totals, so any number of masters can write them, and a miss
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
@@ -50,6 +50,13 @@ class QueueSample(NamedTuple):
         return (completed / seconds, failed / seconds) if seconds > 0 and min(completed, failed) >= 0 else None
 
 
+class Work(NamedTuple):
+    """The attempts that one pool has ended in a queue."""
+
+    completed: int = 0
+    failed: int = 0
+
+
 def read_samples(store: Store, queue: str, slots: range) -> list[QueueSample]:
     """Return the valid samples, oldest first."""
     samples = []
@@ -69,10 +76,28 @@ def record(store: Store, *queues: str) -> dict[str, QueueSample]:
     return samples
 
 
-class QueueSampler:
-    """Samples every queue, including those that no pool serves."""
+def record_baseline(store: Store, queue: str, sample: QueueSample, work: Work) -> None:
+    """Store the totals from before a pool's work in the step before `sample`, unless that step has a sample.
 
-    def __init__(self, store: Store) -> None:
+    A rate needs two samples, so the charts would otherwise miss a pool's first step, and all of a short run.
+    """
+    completed = max(0, sample.completed - work.completed)
+    failed = max(0, sample.failed - work.failed)
+    for ring in (HOUR, DAY):
+        baseline = QueueSample(sample.at_ms - ring.step_ms, completed, failed, sample.pending)
+        slot = ring.slot(baseline.at_ms)
+        stored = read_samples(store, queue, range(slot, slot + 1))
+        if not any(one.at_ms // ring.step_ms == baseline.at_ms // ring.step_ms for one in stored):
+            store.monitor().save_sample(queue, [slot], b"%d %d %d %d" % baseline)
+
+
+class QueueSampler:
+    """Samples every queue, including those that no pool serves. `read_work` returns the pool's own work by queue."""
+
+    def __init__(self, store: Store, read_work: Callable[[], Mapping[str, Work]] = dict) -> None:
+        self._read_work = read_work
+        #: The pool's work at the latest sample of each queue on which it has worked.
+        self._sampled_work: dict[str, Work] = {}
         self._store = store
         self._step = 0
         self._last: dict[str, QueueSample] = {}
@@ -86,12 +111,26 @@ class QueueSampler:
             is_idle = len(queues) > MANY_QUEUES and queue in self._idle and queue not in active
             if not is_idle or (self._step + number) % IDLE_STEPS == 0:
                 due.append(queue)
-        for start in range(0, len(due), MANY_QUEUES):
-            yield from self._sample(*due[start : start + MANY_QUEUES])
+        yield from self._sample_in_groups(due, self._read_work())
 
-    def _sample(self, *queues: str) -> Iterator[None]:
+    def sample_new_work(self) -> Iterator[None]:
+        """Sample only the queues on which the pool has worked since their latest sample."""
+        work = self._read_work()
+        due = [queue for queue in work if work[queue] != self._sampled_work.get(queue)]
+        yield from self._sample_in_groups(due, work)
+
+    def _sample_in_groups(self, queues: Sequence[str], work: Mapping[str, Work]) -> Iterator[None]:
+        for start in range(0, len(queues), MANY_QUEUES):
+            yield from self._sample(work, *queues[start : start + MANY_QUEUES])
+
+    def _sample(self, work: Mapping[str, Work], *queues: str) -> Iterator[None]:
         try:
             samples = record(self._store, *queues)
+            for queue in samples.keys() & work.keys():
+                if queue not in self._sampled_work:
+                    record_baseline(self._store, queue, samples[queue], work[queue])
+                    yield
+                self._sampled_work[queue] = work[queue]
         except (StoreError, InternalError) as error:
             # Another pool's queue must not disturb this pool.
             if isinstance(error, StoreUnavailable) and not isinstance(error, StoreDenied | QueueUnavailable):
@@ -105,7 +144,7 @@ class QueueSampler:
             self._last[queue] = sample
         yield
         for queue in queues if not samples and len(queues) > 1 else ():
-            yield from self._sample(queue)
+            yield from self._sample(work, queue)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,9 +158,12 @@ class Series:
     backlog: list[float | None]
 
 
-def combine(queues: Iterable[list[QueueSample]], step_ms: int, steps: int, now_ms: int) -> Series:
-    # The current step is left out, because only some queues may have been sampled in it.
-    first = (now_ms - HOUR.step_ms) // step_ms - steps + 1
+def combine(
+    queues: Iterable[list[QueueSample]], step_ms: int, steps: int, now_ms: int, *, has_master: bool = True
+) -> Series:
+    # While a master runs, the current step is left out, because only some queues may have been sampled in it.
+    end_ms = now_ms - HOUR.step_ms if has_master else now_ms
+    first = end_ms // step_ms - steps + 1
     series = Series(first * step_ms, step_ms, [None] * steps, [None] * steps, [None] * steps)
     for samples in queues:
         for before, after in pairwise(samples):
