@@ -160,7 +160,8 @@ def as_backoff(policy: BackoffLike) -> Curve | Called:
     if callable(policy):
         check_sync(policy, "backoff")
         return Called(policy)
-    raise ConfigError(f"backoff: expected a policy, a list of seconds or a function, found {type(policy).__name__}")
+    expected = "a policy such as batchq.exponential(1, cap=60), a list of seconds or a function"
+    raise ConfigError(f"backoff: expected {expected}, found {type(policy).__name__}")
 
 
 DEFAULT = exponential()

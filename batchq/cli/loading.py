@@ -25,6 +25,11 @@ if TYPE_CHECKING:
 FRAMES = 3
 #: Maps the class of another library's app to a module whose `adapt` function returns an App for it.
 ADAPTERS = {"celery.app.base.Celery": "batchq.celery.pool"}
+_DJANGO_REMEDY = (
+    'Django is not set up. Add "batchq.django" to INSTALLED_APPS, and put the handlers in the tasks.py of an '
+    "installed app, with `from batchq.django import app` instead of App(). Remove batchq's `app` setting, "
+    'and run `python manage.py batchq start`. See "Django" in the manual.'
+)
 
 
 def load_app(spec: str) -> App:
@@ -143,7 +148,22 @@ def describe(error: BaseException) -> str:
     frames = "".join(traceback.format_list(_own_frames(error)[-FRAMES:])).rstrip()
     if isinstance(error, SystemExit):
         text = f"it called sys.exit({error.code!r:.100}) while it was imported"
+    elif _needs_django_setup(error):
+        text += f"\n{_DJANGO_REMEDY}"
     return f"{text}\n{frames}" if frames else text
+
+
+def _needs_django_setup(error: BaseException) -> bool:
+    exceptions = sys.modules.get("django.core.exceptions")
+    if exceptions is None or not isinstance(error, exceptions.AppRegistryNotReady | exceptions.ImproperlyConfigured):
+        return False
+    from django.apps import apps
+    from django.conf import settings
+
+    if isinstance(error, exceptions.AppRegistryNotReady):
+        # If the setup has begun, the fault is in one of the project's apps.
+        return not apps.loading
+    return not settings.configured and not os.environ.get("DJANGO_SETTINGS_MODULE")
 
 
 def _own_frames(error: BaseException) -> list[traceback.FrameSummary]:

@@ -12,6 +12,7 @@ from enum import Enum
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
+from batchq.core import hints
 from batchq.core.mistakes import Mistake
 from batchq.core.record import tagged_entry
 from batchq.core.registry import HandlerSpec, Registry
@@ -107,7 +108,7 @@ class TypeCheck:
             listed += f", and {len(found) - _MAX_NAMED} more"
         remedy = remedy or self._remedy(found)
         why = f"{name} receives {listed}. {remedy} If that is intended, annotate the type that arrives."
-        return Mistake("wrong_type", name, why)
+        return Mistake("wrong_type", name, f"{why} {hints.THEN_RELOAD}")
 
     def can_validate(self, found: Sequence[Mismatch]) -> bool:
         return not self._spec.types.unusable_annotations({one.parameter for one in found})

@@ -22,6 +22,10 @@ from batchq.system import inherited_files, streams
 from batchq.system.threads import app_threads, describe_native, native_threads
 
 _REMEDY = "Create them in an @app.on_worker_start hook, or start with --no-preload."
+_KEEP_MODEL = (
+    'If they come from loading a model, keep it at import, so that workers share it, and see "Loading a model" in the '
+    "manual."
+)
 #: The remedies for a library's threads, under `batchq start` and in a program that forks a pool.
 REMEDY_AT_START = "start with --no-preload"
 REMEDY_IN_PROGRAM = "pass preload=False to batchq.map. With app.pool, import and use that library only in the workers"
@@ -87,7 +91,7 @@ def warn_about_sockets() -> None:
     if peers := sorted(set(_peers().values())):
         why = (
             f"All workers inherit these connections, and may read each other's replies. {_REMEDY} "
-            "Ignore this for a library that handles forks, such as redis-py."
+            f"Ignore this for a library that handles forks, such as redis-py. {_KEEP_MODEL}"
         )
         log.event("warning", "fork_unsafe", sockets=",".join(peers), why=why)
 
@@ -97,7 +101,7 @@ def warn_about_threads() -> None:
     """Warn once. Call after a fork, when fork-aware libraries such as OpenBLAS have stopped their threads."""
     if names := {thread.name for thread in app_threads()}:
         why = f"These threads do not survive the fork, so jobs that need them may hang or lose data. {_REMEDY}"
-        log.event("warning", "fork_unsafe", threads=",".join(sorted(names)), why=why)
+        log.event("warning", "fork_unsafe", threads=",".join(sorted(names)), why=f"{why} {_KEEP_MODEL}")
     _warn_about_native_threads(REMEDY_AT_START)
 
 
@@ -163,7 +167,7 @@ def _warn_about_native_threads(remedy: str) -> None:
         # The kernel lists a thread for a moment after it was joined.
         time.sleep(0.1)
     if names := _library_threads(native_threads()).values():
-        why = f"A library has started threads, which workers do not have. If jobs hang, {remedy}."
+        why = f"A library has started threads, which workers do not have. {_KEEP_MODEL} If jobs hang, {remedy}."
         log.event("warning", "fork_unsafe", threads=describe_native(names), why=why)
 
 

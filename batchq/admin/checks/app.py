@@ -9,11 +9,10 @@ from itertools import chain
 from typing import Protocol
 
 from batchq.client.overrides import declared_limiters, unused_overrides
-from batchq.core.app_checks import handler_mistakes, second_spool
+from batchq.core.app_checks import HookOwner, handler_mistakes, hook_mistakes, second_spool
 from batchq.core.config import Settings, masked
 from batchq.core.finding import Finding
 from batchq.core.mistakes import Mistake
-from batchq.core.registry import Registry
 from batchq.core.store import Store
 from batchq.core.text import plural
 from batchq.errors import (
@@ -25,10 +24,8 @@ from batchq.stores.factory import open_store
 from batchq.stores.readers import map_queues
 
 
-class CheckedApp(Protocol):
+class CheckedApp(HookOwner, Protocol):
     """The parts of an App that the checks use."""
-
-    registry: Registry
 
     @property
     def settings(self) -> Settings: ...
@@ -73,7 +70,11 @@ def check_app(load: Callable[[], CheckedApp | None], settings: Settings) -> Iter
 
 def app_warnings(app: CheckedApp, app_file: str | None, store: Store, queues: list[str]) -> list[str]:
     """Return the warnings about an app and the overrides of these queues, which both `check` and `doctor` print."""
-    mistakes = [*handler_mistakes(app.registry, app.settings, is_pool=False), *second_spool(app.settings, app_file)]
+    mistakes = [
+        *handler_mistakes(app.registry, app.settings, is_pool=False),
+        *hook_mistakes(app),
+        *second_spool(app.settings, app_file),
+    ]
     declared = declared_limiters(app.registry)
 
     def read(queue: str) -> list[Mistake]:
