@@ -77,11 +77,12 @@ function groups.forget(ids)
   redis.call('HDEL', K.group_of, unpack(ids))
 end
 
--- Adds the jobs that have a group to their lines, at new `positions`, and returns the others.
+-- Adds the jobs that have a group to their lines, at `position(n)` or new `positions`, and returns the others.
 -- In direction -1, those lines get the next turns. Otherwise a line keeps its turn, and a new one gets the last.
-function groups.push(ids, direction, origin)
+function groups.push(ids, direction, origin, position)
   if redis.call('EXISTS', K.group_of) == 0 then return ids end
-  local position, takes_next_turn = positions(#ids, direction, origin), direction == -1
+  position = position or positions(#ids, direction, origin)
+  local takes_next_turn = direction == -1
   local turn_position = origin and positions(#ids, direction) or position
   local others, entries, members, turns, has_turn = {}, {}, {}, {}, {}
   for i, stored in ipairs(redis.call('HMGET', K.group_of, unpack(ids))) do
@@ -214,6 +215,17 @@ end
 function groups.position(id)
   if not groups.contains(id) then return nil end
   return tonumber(string.sub(redis.call('HGET', K.group_of, id), -16, -4))
+end
+
+-- Returns the first `count` used positions from `low` to below `high` in a job's line, or nil if it has no group.
+function groups.positions_in_line(id, low, high, count)
+  local line = string.match(redis.call('HGET', K.group_of, id) or '', ENTRY)
+  if not line then return nil end
+  local from, to, used = '[' .. entry(line, low, 0), '(' .. entry(line, high, 0), {}
+  for _, member in ipairs(redis.call('ZRANGEBYLEX', K.grouped, from, to, 'LIMIT', '0', count)) do
+    used[#used + 1] = tonumber(string.sub(member, #line + 2, #line + 14))
+  end
+  return used
 end
 
 -- Returns the first job of each of the next `count` lines to have a turn.

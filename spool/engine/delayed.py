@@ -52,13 +52,21 @@ def reschedule(tx: QueueTransaction, jobs: Sequence[tuple[int, int]]) -> None:
         tx.db.executemany(_MOVE, [(due_ms, tx.next_position(), seq) for seq, due_ms in jobs])
 
 
-def promote(tx: QueueTransaction, seqs: Sequence[int], *, are_woken: bool = False) -> None:
-    """Make delayed jobs ready. Those that were suspended, or that a limiter has woken, go to the front."""
-    tx.counters["n_delayed"] -= len(seqs)
-    tx.counters["promoted"] += len(seqs)
-    if are_woken:
-        ready.push_woken(tx, seqs)
-    elif seqs and tx.exists(_ANY_JOURNAL):
+def _count_promoted(tx: QueueTransaction, number: int) -> None:
+    tx.counters["n_delayed"] -= number
+    tx.counters["promoted"] += number
+
+
+def promote_woken(tx: QueueTransaction, seqs: Sequence[int], *, may_pass: bool) -> None:
+    """Make the jobs that a limiter has woken ready. See `ready.push_woken`."""
+    _count_promoted(tx, len(seqs))
+    ready.push_woken(tx, seqs, may_pass=may_pass)
+
+
+def promote(tx: QueueTransaction, seqs: Sequence[int]) -> None:
+    """Make delayed jobs ready. Those that were suspended go to the front."""
+    _count_promoted(tx, len(seqs))
+    if seqs and tx.exists(_ANY_JOURNAL):
         suspended = {seq for (seq,) in _suspended(tx, seqs)}
         ready.push_resumed(tx, [seq for seq in seqs if seq in suspended])
         ready.push(tx, [seq for seq in seqs if seq not in suspended])

@@ -81,13 +81,19 @@ def assign(tx: QueueTransaction, groups: Mapping[str, tuple[str, int]]) -> None:
             _link(tx, seq, place, (rank, name))
 
 
-def push(tx: QueueTransaction, seqs: Sequence[int], first_place: int, first_turn: int | None) -> None:
+def line_of(tx: QueueTransaction, seq: int) -> tuple[int, str] | None:
+    """Return a job's rank and group, if it has a group."""
+    line: tuple[int, str] | None = tx.db.execute(_MEMBER, (tx.queue, seq)).fetchone()
+    return line
+
+
+def push(tx: QueueTransaction, seqs: Sequence[int], places: Sequence[int], first_turn: int | None) -> None:
     """Take jobs that have just become pending. Without `first_turn`, a group keeps its turn or gets the last."""
     numbered = list(enumerate(seqs))
     for n, seq in numbered if first_turn is None else reversed(numbered):
         turn = None if first_turn is None else first_turn + n
-        if line := tx.db.execute(_MEMBER, (tx.queue, seq)).fetchone():
-            _link(tx, seq, first_place + n, line, turn)
+        if line := line_of(tx, seq):
+            _link(tx, seq, places[n], line, turn)
         elif turn is not None and n == 0:
             [[rank]] = tx.db.execute(_RANK, (seq,))
             if tx.exists(_ANY_GROUP, rank):

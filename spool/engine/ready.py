@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Callable, Generator, Sequence
 
 from batchq.core.store import MAX_BYTES
-from batchq.spool.engine import groups, records
+from batchq.spool.engine import groups, places, records
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import sql
 
@@ -20,6 +20,11 @@ RESUMED_BOUNDARY = -(2**49)
 _WOKEN = 3 * RESUMED_BOUNDARY // 2
 
 _MOVE = sql("UPDATE job SET state=0,place=?,at=min(at,?),owner=NULL WHERE seq=?")
+_FIRST_WOKEN = f"place>={_WOKEN} AND place<{RESUMED_BOUNDARY} ORDER BY place LIMIT {places.SEARCHED}"
+_WOKEN_IN_GROUP = sql(f"SELECT place FROM group_member WHERE queue=? AND rank=? AND name=? AND {_FIRST_WOKEN}")
+_WOKEN_WITHOUT_GROUP = sql(
+    f"SELECT place FROM job WHERE state=0 AND queue=? AND rank=(SELECT rank FROM job WHERE seq=?) AND {_FIRST_WOKEN}"
+)
 _COLUMNS = (
     "id,attempts+1,CAST(row AS BLOB),forgiven,crashes,lost,(attempts>forgiven OR noted)*at,"
     f"CASE WHEN noted OR NOT {records.VALID} THEN seq END"
@@ -55,10 +60,35 @@ def push_resumed(tx: QueueTransaction, seqs: Sequence[int]) -> None:
     _move(tx, seqs, 2 * RESUMED_BOUNDARY + tx.counters["tail"] - len(seqs) + 1)
 
 
-def push_woken(tx: QueueTransaction, seqs: Sequence[int]) -> None:
-    """Put jobs that a limiter has woken behind the other woken jobs of their priorities or groups."""
-    tx.counters["tail"] += len(seqs)
-    _move(tx, seqs, _WOKEN + tx.counters["tail"] - len(seqs) + 1)
+def push_woken(tx: QueueTransaction, seqs: Sequence[int], *, may_pass: bool = False) -> None:
+    """Put jobs that a limiter has woken behind the other woken jobs of their priorities or groups.
+
+    With `may_pass`, a short list goes between the jobs of long ones.
+    """
+    if may_pass and len(seqs) <= places.MAX_SHORT_LIST:
+        seqs = _fill_gaps(tx, seqs)
+    if seqs:
+        reserved = places.at_back(tx, len(seqs), _WOKEN)
+        _move(tx, seqs, reserved.start, step=reserved.step)
+
+
+def _fill_gaps(tx: QueueTransaction, seqs: Sequence[int]) -> Sequence[int]:
+    """Put jobs in gaps until one finds none. Return that job and the later ones."""
+    for index, seq in enumerate(seqs):
+        gap = places.first_gap(_woken_places(tx, seq))
+        if gap is None:
+            return seqs[index:]
+        _move(tx, [seq], gap)
+    return []
+
+
+def _woken_places(tx: QueueTransaction, seq: int) -> list[int]:
+    """Return the places of the first woken jobs with this job's priority and group."""
+    if tx.has_groups and (line := groups.line_of(tx, seq)):
+        rows = tx.db.execute(_WOKEN_IN_GROUP, (tx.queue, *line))
+    else:
+        rows = tx.db.execute(_WOKEN_WITHOUT_GROUP, (tx.queue, seq))
+    return [place for (place,) in rows]
 
 
 def is_ahead(place: int) -> bool:
@@ -84,12 +114,15 @@ def push_front(tx: QueueTransaction, seqs: Sequence[int], *, before_woken: bool 
     _move(tx, seqs, origin + tx.counters["head"], first_turn=tx.counters["head"])
 
 
-def _move(tx: QueueTransaction, seqs: Sequence[int], first: int, *, first_turn: int | None = None) -> None:
+def _move(
+    tx: QueueTransaction, seqs: Sequence[int], first: int, *, step: int = 1, first_turn: int | None = None
+) -> None:
     if seqs:
-        tx.db.executemany(_MOVE, [(position, tx.now, seq) for position, seq in enumerate(seqs, first)])
+        new_places = range(first, first + step * len(seqs), step)
+        tx.db.executemany(_MOVE, [(place, tx.now, seq) for place, seq in zip(new_places, seqs, strict=True)])
         _added(tx, len(seqs))
         if tx.has_groups:
-            groups.push(tx, seqs, first, first_turn)
+            groups.push(tx, seqs, new_places, first_turn)
 
 
 def _added(tx: QueueTransaction, number: int) -> None:

@@ -1,5 +1,7 @@
 """Nothing keeps a limiter from using its room: no backlog, other limiter, cancellation or earlier limit."""
 
+from itertools import cycle
+
 import pytest
 
 from batchq.core.gates import Admission, LimiterSpec
@@ -14,6 +16,7 @@ from tests.support.operations import DAY_MS, Q, a_job, listed, put, register_wor
 
 LOCK = LimiterSpec("lock", limit=1)
 DAILY = LimiterSpec("daily", rate=1, period_ms=DAY_MS)
+CIRCUIT = LimiterSpec("circuit", threshold=1, reset_ms=1000)
 RECHECK_MS, WOKEN_MS = 300_000, 5_000
 
 
@@ -137,3 +140,47 @@ def test_probe_behind_a_backlog_holds_back_a_higher_priority_for_only_a_minute(s
     assert sweep_after(store, clock, 2000) == ["backlog", "low"]
     assert sweep_after(store, clock, 50_000) == ["backlog", "low"]
     assert sweep_after(store, clock, 10_001) == ["high", "probe", "backlog", "low"]
+
+
+def wake_backlog_beside_lock(store, lock, make_job):
+    """Let a circuit wake the jobs c0 to c29. The lock has k0 to k9, of which the running ones are returned."""
+    put(store, *(make_job(f"k{n}") for n in range(10)))
+    running = claim_and_admit(store, lock)
+    store.trip(Q, CIRCUIT.name, DAY_MS)
+    put(store, *(make_job(f"c{n}") for n in range(30)))
+    assert not claim_and_admit(store, CIRCUIT)
+    store.mend(Q, CIRCUIT.name)
+    return running
+
+
+@pytest.mark.parametrize(
+    "make_job",
+    [a_job, lambda job_id: a_job(job_id, priority=5), lambda job_id: in_group(job_id, "red")],
+    ids=["plain", "priority", "group"],
+)
+@pytest.mark.parametrize("limit", [1, 3])
+def test_lock_and_woken_backlog_take_turns_while_new_jobs_arrive(store, make_job, limit):
+    lock = LOCK._replace(limit=limit)
+    running = wake_backlog_beside_lock(store, lock, make_job)
+    order = []
+    for number in range(6 // limit):
+        put(store, *(make_job(f"new{number}-{n}") for n in range(5)))
+        store.acknowledge(Q, "w1", [Completed(claim) for claim in running])
+        claims = take(store, want=2 * limit)
+        order += ids(claims)
+        running = claims[1::2]
+        request_admission(store, running, lock)
+    assert order == [job_id for n in range(6) for job_id in (f"c{n}", f"k{n + limit}")]
+
+
+def test_jobs_of_a_removed_rate_keep_their_order(store, clock):
+    job_ids = [str(n) for n in range(250)]
+    put(store, *job_ids)
+    order = ids(claim_and_admit(store, DAILY, want=250))
+    sweep_after(store, clock, RECHECK_MS)
+    for want in cycle([20, 20, 1, 3]):
+        if not (started := claim_and_admit(store, want=want)):
+            break
+        order += ids(started)
+        store.acknowledge(Q, "w1", [Completed(claim) for claim in started])
+    assert order == job_ids

@@ -72,3 +72,17 @@ def test_backlog_does_not_travel_between_the_limits_of_a_handler_and_its_queue(e
     claims = sum(at_ms >= settled_ms for at_ms in real.repeated_claims_ms)
     starts = sum(at_ms >= settled_ms for at_ms in real.starts_ms["send"].values())
     assert claims <= 3 * starts
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("kind", ["memory", *(pytest.param(kind, marks=pytest.mark.slow) for kind in flavours())])
+@pytest.mark.parametrize("limit", [Limit(limit=1), pytest.param(Limit("1/2s"), marks=pytest.mark.slow)])
+def test_woken_backlog_does_not_slow_another_limit(engine, limit):
+    """After a minute, the rate of `fetch` has room for 200 jobs at once, as a circuit has when it closes."""
+    load = Workload(90 * SECOND, 4, {"send": [limit], "fetch": [Limit("200/m")]})
+    kinds = [("send", 2 * SECOND)] * 50 + [("fetch", 1)] * 200 + [("fetch", 500)] * 200
+    load.jobs = [Job(str(n), handler, 0, duration_ms) for n, (handler, duration_ms) in enumerate(kinds)]
+    runs = Naive(load).run(), OnStore(load, engine).run()
+    for handler in load.limits:
+        expected, started = (sum(at_ms > MINUTE for at_ms in run.starts_ms[handler].values()) for run in runs)
+        assert started >= 0.8 * expected > 0, handler
