@@ -1,0 +1,28 @@
+"""Finds the process behind a master's report in the store."""
+
+import platform
+from contextlib import suppress
+from typing import Any
+
+import psutil
+
+#: A process's start time is known only approximately.
+START_SLACK_MS = 2_000
+
+
+def local_process(report: dict[str, Any]) -> psutil.Process | None:
+    """Return the process of a master's report, if it runs on this host."""
+    if report.get("host") != platform.node():
+        return None
+    with suppress(psutil.Error):
+        process = psutil.Process(report["pid"])
+        # The pid may have been reused, or may belong to a container with the same host name.
+        is_older = process.create_time() * 1000 <= report["since_ms"] + START_SLACK_MS
+        workers = {worker["pid"] for worker in report["workers"]}
+        has_its_workers = not workers.isdisjoint(child.pid for child in process.children())
+        # Just after a reload, the report still lists the old workers. A title may have replaced the command line.
+        command = process.cmdline()
+        is_master = has_its_workers or "start" in command or " ".join(command).startswith("batchq: master")
+        if is_older and is_master:
+            return process
+    return None
