@@ -178,8 +178,11 @@ def check_jobs(reader: Reader, receiver: Receiver) -> None:
 
 
 def check_readme(reader: Reader, receiver: Receiver) -> None:
-    printed = reader.outputs["batchq start -n 8 --burst"].splitlines()
-    assert sorted(printed) == ["welcomed ada@example.org as a customer", "welcomed grace@example.org as a guest"]
+    """The imported rows ran with converted cells."""
+    reader.type("batchq jobs --state completed --json")
+    jobs = map(json.loads, reader.outputs["batchq jobs --state completed --json"].splitlines())
+    results = {job["result"] for job in jobs}
+    assert results >= {"welcomed grace@example.org as a customer", "welcomed alan@example.org as a guest"}
 
 
 def check_migration(reader: Reader, receiver: Receiver) -> None:

@@ -1,0 +1,58 @@
+"""The README's table of everyday calls, and the commits by which users install a release."""
+
+import asyncio
+import re
+
+import pytest
+
+from batchq import Dead, Retry, fixed
+from tests.compat.deployment import RELEASES
+from tests.docs.pages import ROOT, blocks
+
+README = ROOT / "README.md"
+
+
+def everyday_calls():
+    """Return the table's Python code. `test_docs.py` checks its commands."""
+    section = README.read_text("utf-8").partition("## Everyday calls")[2].partition("\n## ")[0]
+    table = "".join(line for line in section.splitlines() if line.startswith("|"))
+    spans = re.findall(r"`([^`]+)`", table.replace("` above `", "\n"))
+    return [code for code in spans if not code.startswith("batchq ")]
+
+
+def test_everyday_calls_work_with_the_first_example(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "users.csv").write_text("email,paid\nalan@example.org,false\n")
+    names = {"Dead": Dead, "Retry": Retry, "fixed": fixed, "email": "ada@example.org"}
+    exec(next(blocks(README, "python")).text, names)
+    app, welcome = names["app"], names["welcome"]
+    names["report"] = app.job(name="report")(lambda: None)
+    *calls, own_test = everyday_calls()
+    exec(own_test, names)
+    with app.testing() as jobs:
+        names["ref"] = welcome.enqueue("grace@example.org")
+        jobs.run_pending()
+        jobs.advance(10)
+        jobs.run_pending()
+        for number, code in enumerate(calls):
+            if code.startswith("raise "):
+                with pytest.raises((Dead, Retry)):
+                    exec(code, names)
+            elif code.startswith("await "):
+                asyncio.run(eval(code.removeprefix("await "), names))
+            elif code.startswith("@app.job"):
+                exec(f"{code}\ndef handler_{number}(): ...", names)
+            else:
+                exec(code, names)
+        counts = app.stats()["queues"]["default"]["counts"]
+        assert (counts["pending"], counts["delayed"], len(app.registry.schedules)) == (4, 1, 2)
+        dying = welcome.options(max_attempts=1).enqueue("nobody")
+        jobs.run_pending()
+    assert dying.id in capsys.readouterr().out
+
+
+def test_changelog_and_readme_name_the_released_commits():
+    named = dict(re.findall(r"^## (\S+) \(commit (\w+)\)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.M))
+    assert tuple(reversed(named.values())) == RELEASES
+    [(commit, version)] = re.findall(r"URL@(\w+)'` installs ([\d.]+\d)", README.read_text("utf-8"))
+    assert named[version] == commit
