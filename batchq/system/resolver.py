@@ -7,10 +7,23 @@ import threading
 from concurrent.futures import Future, wait
 from contextlib import suppress
 
+from batchq.core.clock import monotonic
 from batchq.core.forks import PerProcess
 
+#: If a look-up takes at least SLOW_S, and a caller of `resolve` has given up on it, its answer serves the next callers
+#: for KEEP_S. No other answer is kept, because a name that has moved would lead to the old server.
+SLOW_S, KEEP_S = 1.0, 10.0
+
+
+class LookUp(Future[list[str]]):
+    #: A caller of `resolve` has stopped waiting for it.
+    is_late = False
+
+
+#: By name, when a late answer expires, and its addresses.
+_late_answers: dict[str, tuple[float, list[str]]] = {}
 #: Callers share a running look-up, so a hung resolver costs one thread per name. Threads do not survive a fork.
-_running: PerProcess[dict[str, Future[list[str]]]] = PerProcess(dict)
+_running: PerProcess[dict[str, LookUp]] = PerProcess(dict)
 
 
 def _addresses(host: str) -> list[str]:
@@ -21,19 +34,22 @@ def _addresses(host: str) -> list[str]:
     return [f"{one[0]}%{one[3]}" if len(one) == 4 and one[3] else str(one[0]) for one in found]
 
 
-def look_up(host: str) -> Future[list[str]]:
+def look_up(host: str) -> LookUp:
     """Resolve a name in a daemon thread, because `getaddrinfo` cannot be interrupted. The future may raise OSError."""
     running = _running.get()
-    future: Future[list[str]] = Future()
+    future = LookUp()
     # One caller must not be able to cancel it for the others.
     future.set_running_or_notify_cancel()
     if (earlier := running.setdefault(host, future)) is not future:
         return earlier
+    began = monotonic()
 
     def run() -> None:
         try:
             try:
                 addresses = _addresses(host)
+                if future.is_late and monotonic() - began >= SLOW_S:
+                    _late_answers[host] = monotonic() + KEEP_S, addresses
             finally:
                 del running[host]
         except Exception as error:  # noqa: BLE001 - the callers raise it
@@ -58,7 +74,11 @@ def resolve(host: str, timeout_s: float) -> list[str]:
     if host == "localhost":
         # This needs no name server. A thread makes later forks riskier, especially on macOS.
         return _addresses(host)
+    expires_at, addresses = _late_answers.get(host, (0.0, []))
+    if monotonic() < expires_at:
+        return addresses
     future = look_up(host)
     if not wait([future], timeout_s).done:
+        future.is_late = True
         raise OSError(f"the resolver returned no address of {host} within {timeout_s:.2g} s")
     return future.result()
