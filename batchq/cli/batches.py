@@ -12,6 +12,7 @@ from batchq.cli.output import Column, OutputTable, clean, fields, json_line, on_
 from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_limit, takes_queue, takes_store
 from batchq.cli.status import takes_interval
 from batchq.client.diagnosis import Diagnosis, sample_queue
+from batchq.client.polling import OutageTolerance
 from batchq.core.batch import BatchStats
 
 
@@ -87,16 +88,19 @@ def batch(
             warn=lambda finding: say(f"batchq: {finding.text}"),
             warns_at_once=True,
         )
+        tolerance = OutageTolerance(app.producer.clock)
         while True:
-            stats = found.progress()
-            _show(stats, app.store.now_ms(), as_json=as_json, watch=watch)
-            if not (warned_open or stats.closed or stats.pending):
-                warned_open = True
-                say("batchq: the batch is still open but has no pending jobs; if its producer has exited, use --close")
-            if stats.pending:
-                diagnosis.warn_if_due()
-            if not watch or stats.finished:
-                break
+            with tolerance.poll():
+                stats = found.progress()
+                _show(stats, app.store.now_ms(), as_json=as_json, watch=watch)
+                if not (warned_open or stats.closed or stats.pending):
+                    warned_open = True
+                    advice = "if its producer has exited, use --close"
+                    say(f"batchq: the batch is still open but has no pending jobs; {advice}")
+                if stats.pending:
+                    diagnosis.warn_if_due()
+                if not watch or stats.finished:
+                    break
             time.sleep(every_ms / 1000)
     return FAILED if watch and stats.completed < stats.total else DONE
 

@@ -13,6 +13,7 @@ from batchq.cli.output import Column, OutputTable, clean, fields, json_line, on_
 from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_limit, takes_queue, takes_store
 from batchq.cli.status import takes_interval
 from batchq.client.diagnosis import Diagnosis
+from batchq.client.polling import OutageTolerance
 from batchq.client.waits import explain_waits
 from batchq.core.store import Store
 from batchq.features.workflows.api import StepInfo, Workflow, WorkflowStats
@@ -117,14 +118,16 @@ def workflow(
             lambda: sample_steps(app.store, stats),
             warn=lambda finding: say(f"batchq: {finding.text}"),
         )
+        tolerance = OutageTolerance(app.producer.clock)
         while True:
-            stats, steps = flow.progress(), list(islice(flow.steps(state), limit or None))
-            if (stats, steps) != shown:
-                shown = stats, steps
-                _show(app.store, flow, stats, steps, as_json=as_json, watch=watch)
-            if not watch or stats.finished:
-                break
-            diagnosis.warn_if_due()
+            with tolerance.poll():
+                stats, steps = flow.progress(), list(islice(flow.steps(state), limit or None))
+                if (stats, steps) != shown:
+                    shown = stats, steps
+                    _show(app.store, flow, stats, steps, as_json=as_json, watch=watch)
+                if not watch or stats.finished:
+                    break
+                diagnosis.warn_if_due()
             time.sleep(every_ms / 1000)
     total = next((count for name, count in stats.counts.items() if name == state), stats.total)
     if 0 < limit < total:

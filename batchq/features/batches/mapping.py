@@ -284,7 +284,8 @@ class Map:
         return min(POLL_S, max(FIRST_WAIT_S, (self._now() - self._started_at) / 20))
 
     def _poller(self) -> ResultPoller:
-        poller = ResultPoller(self.producer, self.timeout, self._diagnosis, first_wait_s=self._interval_s)
+        # `_poll` outlasts outages itself, for as long as the map's lease.
+        poller = ResultPoller(self.producer, self.timeout, self._diagnosis, first_wait_s=self._interval_s, outage_s=0)
         poller.state = f"{self._n_read - self._n_ended} are unfinished"
         return poller
 
