@@ -76,7 +76,7 @@ class RedisFirstTry:
     def send(self, packed: bytes, timeout_s: float) -> None:
         """Send the command. With a timeout of 0, neither this nor `succeeded` blocks."""
         try:
-            self._connection.send_bytes(packed, timeout_s)
+            self.began += self._connection.send_bytes(packed, timeout_s)
         except OSError as error:
             self._error = error
         except BaseException:

@@ -222,6 +222,7 @@ class ClusterLink(Link):
         link = self._links.get(node)
         if link is None or not link.is_open:
             link = self._links[node] = Link(self._cluster.node(node))
+        link.on_progress = self.on_progress
         link.until, began = self.until, monotonic()
         try:
             return action(link)
@@ -231,7 +232,7 @@ class ClusterLink(Link):
             error.only(f"node {format_address(node)}", route.slot)
             raise
         finally:
-            # Time spent in a credential provider extends the deadline.
+            # Time spent in a credential provider or a slow transfer extends the deadline.
             self.until = link.until
 
 

@@ -1,0 +1,120 @@
+"""Links that are slow, that stop in the middle of a transfer, or whose connections die silently."""
+
+import time
+from contextlib import closing
+
+import pytest
+
+from batchq import StoreUnavailable
+from batchq.core.store import EnqueueCall, OutagePolicy
+from batchq.job import IdempotencyKey, NewJob, new_id, pack_row
+from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport import connect, connection, first_try, link
+from tests.support.proxy import Proxy
+from tests.support.startup.sitecustomize import PATIENT_S
+
+
+def jobs(count, size):
+    return [NewJob(new_id(), pack_row("work", ["x" * size])) for _ in range(count)]
+
+
+@pytest.fixture
+def proxy(redis_server):
+    with Proxy(redis_server.port, mbit=80) as made:
+        yield made
+
+
+@pytest.fixture
+def store(proxy, prefix):
+    with closing(RedisStore(proxy.url, prefix=prefix)) as made:
+        made.enqueue("q", jobs(1, 1))
+        yield made
+
+
+@pytest.fixture
+def slow_clock(monkeypatch):
+    """On the transport's clock, each write that has to wait for the link takes half of the timeout."""
+    waits = []
+    send_rest = connection.Connection._send_rest
+
+    def send_slowly(self, rest, on_progress):
+        def advance():
+            waits.append(PATIENT_S / 2)
+            if on_progress is not None:
+                on_progress()
+
+        return send_rest(self, rest, advance)
+
+    monkeypatch.setattr(connection, "_SLOW_S", 0)
+    monkeypatch.setattr(connection.Connection, "_send_rest", send_slowly)
+    for module in (connect, connection, first_try, link):
+        monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + sum(waits))
+    return waits
+
+
+SENDS = {
+    "single": (1, lambda store: store.enqueue("q", jobs(1, 900_000))),
+    "bulk": (9, lambda store: store.enqueue("q", jobs(9, 100_000))),
+    "forwarded": (
+        2,
+        lambda store: store.enqueue_calls(
+            [EnqueueCall("q", jobs(1, 450_000), IdempotencyKey(name, 1)) for name in "ab"]
+        ),
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", SENDS)
+def test_transfer_that_advances_does_not_count_towards_the_deadline(store, proxy, slow_clock, kind):
+    count, send = SENDS[kind]
+    # After this reply, the call needs time for a second transfer.
+    refusals = ["NOSCRIPT No matching script"]
+    proxy.refuse = lambda request: refusals.pop() if refusals else None
+    send(store)
+    assert sum(slow_clock) > PATIENT_S
+    assert (store.stats("q").counts["pending"], proxy.connections) == (1 + count, 1)
+
+
+def test_master_can_renew_its_leases_during_a_transfer(store, slow_clock):
+    pending = []
+
+    def renew():
+        if len(slow_clock) == 2 and not pending:
+            pending.append(None)
+            pending[0] = store.stats("q").counts["pending"]
+
+    store.set_outage_policy(OutagePolicy(retry=False, before_call=renew))
+    store.enqueue("q", jobs(9, 100_000))
+    assert (pending, store.stats("q").counts["pending"]) == ([1], 10)
+
+
+@pytest.mark.parametrize("kind", SENDS)
+def test_stalled_transfer_gets_one_timeout(store, proxy, monkeypatch, kind):
+    timeouts, set_timeout = [], connection.Connection.set_timeout
+    monkeypatch.setattr(
+        connection.Connection, "set_timeout", lambda self, s: (timeouts.append(s), set_timeout(self, s))
+    )
+    store._links.patience_s = 0.05
+    proxy.dropping = True
+    with pytest.raises(StoreUnavailable):
+        SENDS[kind][1](store)
+    assert max(timeouts, default=0) <= 0.05
+
+
+def test_connections_that_died_while_idle_fail_one_call(store, proxy):
+    pool = store._links._pool.get()
+    links = [pool.take() for _ in range(4)]
+    for one in links:
+        one.ask([("PING",)])
+    for one in links:
+        pool.release(one)
+    proxy.forget_all()
+    proxy.refusing = True
+    store._links.patience_s = 0.05
+    with pytest.raises(StoreUnavailable):
+        store.enqueue("q", jobs(1, 1))
+    assert not any(one.is_open for one in links)
+    proxy.refusing = False
+    store._links.patience_s = PATIENT_S
+    store.enqueue("q", jobs(1, 1))
+    assert store.stats("q").counts["pending"] == 2
