@@ -76,6 +76,11 @@ class OutboxTable(ABC):
         condition = f"id <= :last_id AND queue NOT IN {queues}"
         return self._select(condition, parameters | {"last_id": last_id}, limit)
 
+    def unordered(self, queue: str, limit: int, *, after_id: int, last_id: int) -> list[StoredCall]:
+        """Read a queue's rows that belong to no sequence."""
+        condition = "id > :after_id AND id <= :last_id AND queue = :queue AND sequence_key IS NULL"
+        return self._select(condition, {"after_id": after_id, "last_id": last_id, "queue": queue}, limit)
+
     def with_sequences(self, rows: Sequence[StoredCall], limit: int) -> list[StoredCall]:
         """Read these rows, and all others of their sequences."""
         calls, parameters = _list("c", [row.call_key for row in rows])
