@@ -157,10 +157,11 @@ class WaitingSteps(Steps):
         handler = call.handler
         with handler._enqueueing():
             child = new_child(self._job, self.idempotency_key(), call)
-            # Otherwise the wait for this child raises at once.
-            if self._writer.journal.cancellation is None and not is_cancelled:
+            signal, journal = child_signal(handler.queue, child.id), self._writer.journal
+            # The wait for a child that has ended, or whose parent is cancelled, ends at once.
+            if journal.cancellation is None and not is_cancelled and signal not in journal.children:
                 self._writer.call(lambda store: store.enqueue(handler.queue, [child], accepted=True))
-        return child_signal(handler.queue, child.id)
+        return signal
 
     def _result_of_child(self, key: StepKey, handler: Call[Any, Any], wait: SavedStep) -> Any:
         if wait.state == "completed":

@@ -7,7 +7,7 @@ clients no sign of that, so the sentinels are polled while connections are in us
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import redis
 from redis.utils import str_if_bytes
@@ -22,10 +22,19 @@ from batchq.stores.redis.transport.url import Address, RedisUrl, format_address
 POLL_INTERVAL_S = 0.25
 #: The interval while no sentinel answers. Their timeouts would otherwise slow down calls to a healthy primary.
 POLL_BACKOFF_S = 5.0
+#: A sentinel pings every second, but by default reports a server as down only after 30 s.
+_SILENT_MS = 3000
 
 # Sentinel.discover_master reads SENTINEL MASTERS, which names the old primary until the failover has reconfigured all
 # replicas. This command names the new one as soon as it is promoted. Its wrapper raises TypeError in redis-py 6.4.
 _PRIMARY = "SENTINEL GET-MASTER-ADDR-BY-NAME"
+
+
+class Replicas(NamedTuple):
+    #: How many the sentinels consider up.
+    live: int
+    #: How many of those answer, and are connected to their primary.
+    replicating: int
 
 
 class SentinelConnector(Connector):
@@ -39,6 +48,7 @@ class SentinelConnector(Connector):
         self._primary: Address | None = None
         self._poll_at = 0.0
         self._failed_polls = 0
+        self._replicas: Replicas | None = None
         #: Idle clients by sentinel. A thread removes the one it uses, so no lock is needed.
         self._clients: PerProcess[dict[Address, Any]] = PerProcess(dict, _disconnect)
 
@@ -69,13 +79,20 @@ class SentinelConnector(Connector):
     def is_current(self, connection: Connection) -> bool:
         return monotonic() < self._poll_at and self._primary == _address(connection)
 
-    def live_replicas(self, deadline: float) -> int | None:
-        """Return how many replicas the sentinels consider up, or None if no sentinel answers."""
+    def replicas(self, deadline: float) -> Replicas | None:
+        """Count the replicas. Return None if no sentinel answers."""
         for sentinel, until in self._candidates(self.url.addresses, deadline):
             try:
-                return sum(not replica["is_sdown"] for replica in self._query(sentinel, until, "SENTINEL SLAVES"))
+                live = [one for one in self._query(sentinel, until, "SENTINEL SLAVES") if not one["is_sdown"]]
             except (redis.RedisError, OSError):
                 self.note_failure(sentinel)
+                continue
+            found = Replicas(len(live), sum(map(_is_replicating, live)))
+            if found != self._replicas:
+                # A replica also leaves the list when it is promoted.
+                self._replicas = found
+                self._poll_at = 0.0
+            return found
         return None
 
     def close(self) -> None:
@@ -121,6 +138,10 @@ class SentinelConnector(Connector):
         if clients.setdefault(sentinel, client) is not client:
             client.connection.disconnect()
         return answer
+
+
+def _is_replicating(replica: dict[str, Any]) -> bool:
+    return replica["master-link-status"] == "ok" and int(replica["last-ok-ping-reply"]) < _SILENT_MS
 
 
 def _disconnect(clients: dict[Address, Any]) -> None:
