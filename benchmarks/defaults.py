@@ -9,19 +9,16 @@ from __future__ import annotations
 
 import argparse
 import os
-import subprocess
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib.metadata import version
-from pathlib import Path
 from typing import NamedTuple
 
 import defaults_work
-import psutil
+import pools
 import rig
 
 COMMANDS = {
@@ -52,63 +49,13 @@ ROWS = (
 )
 
 
-class Usage(NamedTuple):
-    jobs: float
-    seconds: float
-    cpu_s: float
-
-
-class Pool:
-    def __init__(self, pid: int, url: str, ledger: Path) -> None:
-        self._master = psutil.Process(pid)
-        self._url = url
-        self._ledger = ledger
-
-    def processes(self) -> list[psutil.Process]:
-        return [self._master, *self._master.children(recursive=True)]
-
-    def wait_for(self, jobs: int) -> None:
-        rig.wait_until(lambda: self._ledger.stat().st_size >= jobs, f"{jobs} jobs have run", look_s=0.02)
-
-    def usage(self) -> Usage:
-        redis_s = rig.redis_cpu_s(self._url)
-        pool_s = sum(map(process_cpu_s, self.processes()))
-        return Usage(self._ledger.stat().st_size, time.perf_counter(), redis_s + pool_s)
-
-    def usage_during(self, action: Callable[[], None]) -> Usage:
-        before = self.usage()
-        action()
-        return Usage(*(end - start for start, end in zip(before, self.usage(), strict=True)))
-
-    def memory_mib(self) -> float:
-        if psutil.LINUX:
-            return sum(process.memory_full_info().pss for process in self.processes()) / 2**20
-        return sum(process.memory_info().rss for process in self.processes()) / 2**20
-
-
-def process_cpu_s(process: psutil.Process) -> float:
-    """Unlike `rig.cpu_s`, this includes the threads that have ended."""
-    if psutil.LINUX:
-        # This is the id that clock_getcpuclockid returns. Python does not have that function.
-        return time.clock_gettime(~process.pid << 3 | 2)
-    return rig.cpu_s(process)
-
-
 @contextmanager
-def started(system: str, url: str, workers: int) -> Iterator[Pool]:
-    with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w") as log:
-        ledger = Path(folder, "ledger")
-        ledger.touch()
+def started(system: str, url: str, workers: int) -> Iterator[pools.Pool]:
+    with pools.new_ledger() as ledger:
         environment = os.environ | {"BENCHMARK_URL": url, "BENCHMARK_SYSTEM": system, "BENCHMARK_LEDGER": str(ledger)}
         command = [sys.executable, "-m", *COMMANDS[system].split(), str(workers)]
-        with subprocess.Popen(command, cwd=rig.HERE, env=environment, stdout=log, stderr=log) as process:
-            try:
-                yield Pool(process.pid, url, ledger)
-            except Exception:
-                print(Path(log.name).read_text(), file=sys.stderr)
-                raise
-            finally:
-                process.terminate()
+        with pools.started(command, environment, url, ledger) as pool:
+            yield pool
 
 
 def run(args: argparse.Namespace, system: str, url: str) -> Run:
@@ -158,13 +105,7 @@ def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) ->
     for _ in range(args.repeat):
         for system in COMMANDS:
             runs[system].append(run(args, system, new_url()))
-    for field, (label, spec) in enumerate(ROWS):
-        celery = rig.middle(one[field] for one in runs["celery"])
-        for system in COMMANDS:
-            values = [one[field] for one in runs[system]]
-            median = rig.middle(values)
-            figure = f"{median:{spec}}  ({min(values):{spec}}-{max(values):{spec}})"
-            rig.row(store, label, system, figure, f"{median / celery:.2f}x Celery's" if celery else "")
+    pools.compare(runs, ROWS)
 
 
 if __name__ == "__main__":

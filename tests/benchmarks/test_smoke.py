@@ -41,7 +41,7 @@ pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
 
 
 @pytest.mark.parametrize(
-    "name", [*NAMES, "celery_tasks", "cluster", "database", "defaults", "outage", "parallel", "compare"]
+    "name", [*NAMES, "celery_tasks", "cluster", "database", "defaults", "deployment", "outage", "parallel", "compare"]
 )
 def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) -> None:
     doc = ast.get_docstring(ast.parse((BENCHMARKS / f"{name}.py").read_text()))
@@ -186,3 +186,11 @@ def test_defaults_smoke_run_gives_five_figures_for_three_systems(tmp_path):
     require("celery")
     rows = [line for line in smoke("defaults", tmp_path) if re.search(r"\d  \([\d,.]+-[\d,.]+\)", line)]
     assert len(rows) == 15
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_deployment_smoke_run_gives_seven_figures_for_three_systems(tmp_path):
+    require("celery")
+    rows = [line for line in smoke("deployment", tmp_path) if re.search(r"\d  \([\d,.]+-[\d,.]+\)", line)]
+    assert len(rows) == 21
