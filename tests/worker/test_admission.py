@@ -12,7 +12,7 @@ from batchq.core.config import Settings
 from batchq.core.record import stamp_row
 from batchq.job import Claim, NewJob, Retried, new_id, pack_row
 from batchq.stores.memory import MemoryStore
-from batchq.worker.admission import admit, portion
+from batchq.worker.admission import admit, portion, widen
 from batchq.worker.runner import Runner
 from batchq.worker.session import WorkerSession
 from tests.support.operations import Q, register_worker, take
@@ -89,3 +89,14 @@ def test_system_exit_in_a_backoff_policy_still_retries_the_job() -> None:
     ended = runner.call(runner.prepare(Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))))
     assert isinstance(ended, Retried)
     assert b"ZeroDivisionError" in ended.error
+
+
+@pytest.mark.parametrize(
+    ("rate", "keys", "width", "expected"),
+    [("10/s", "abcad", 16, "abc"), ("10/s", "abcd", 2, "ab"), ("10/s", "ab", 1, "a"), ("80/s", "ababac", 16, "abab")],
+)
+def test_widened_portion_ends_where_a_key_has_had_its_share(rate, keys, width, expected):
+    waiting = deque(ready_for(rate, keys))
+    chosen = portion(waiting)
+    assert names(chosen + widen(chosen, waiting, width)) == expected
+    assert expected + names(waiting) == keys

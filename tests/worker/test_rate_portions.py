@@ -1,4 +1,4 @@
-"""How a sync worker admits short jobs that have a rate or a limit."""
+"""How workers admit short jobs that have a rate or a limit."""
 
 import os
 from bisect import bisect_left
@@ -85,3 +85,47 @@ def test_pool_starts_no_more_jobs_in_any_window_than_the_rate_allows(rig):
     assert sorted(start.job for start in starts) == sorted(jobs)
     # The system can suspend each worker between its last look at the clock and the handler's first line.
     assert most_per_window([start.at_ns for start in starts], 10**9) <= 200 + 2
+
+
+def test_distant_store_does_not_shrink_the_portions_of_short_jobs(monkeypatch):
+    starts, calls = run_jobs(monkeypatch, [0.1] * 700, round_trip_ms=20, rate="1000/s")
+    assert calls / len(starts) <= 0.35
+
+
+#: The worker's clock advances only when a handler says that it has blocked the event loop.
+KEYED_APP = """
+from batchq.worker import admission, concurrent, session
+
+now_ns = 1
+admission.monotonic_ns = session.monotonic_ns = concurrent.monotonic_ns = lambda: now_ns
+# Each key's share of a portion is one job, as under a low rate.
+admission._on_time = lambda limiter: 0
+admit = session.admit
+
+
+def counted_admit(*args, **kwargs):
+    with open("admissions", "a") as file:
+        file.write(".")
+    return admit(*args, **kwargs)
+
+
+session.admit = counted_admit
+
+
+@app.job(rate="1000/s", key=lambda host, blocks_ms: host, timeout=None)
+async def deliver(host, blocks_ms):
+    global now_ns
+    note("S")
+    now_ns += blocks_ms * 1_000_000
+"""
+
+
+@on_redis
+def test_keys_share_admissions_and_keep_their_order_when_a_job_misses_its_permit(rig):
+    rig.app(KEYED_APP)
+    jobs = rig.enqueue_many("deliver", [(number % 10, 100 if number == 20 else 0) for number in range(200)])
+    pool = rig.run_burst("-c", "50")
+    assert [start.job for start in rig.ledger.starts()] == jobs
+    assert rig.stats().totals["released"] > 0
+    assert not pool.lines("rate_late")
+    assert (rig.folder / "admissions").stat().st_size / len(jobs) <= 0.4
