@@ -140,3 +140,22 @@ def test_prefetching_does_not_exceed_the_tasks_per_child(site):
     site.burst()
     pids = site.notes("pids")
     assert (len(pids), max(map(pids.count, pids)) <= 10) == (30, True)
+
+
+REVOKING = """
+count("enqueued_total")
+
+@app.task(name="revoking", shared=False)
+def revoking(task_id):
+    app.control.revoke(task_id)
+"""
+
+
+def test_check_for_revocations_shares_the_call_that_saves_a_start(site):
+    prepare(site, COUNT_CALLS + REVOKING + override("batchq.celery.revocations", REFRESH_S=0))
+    send(site, range(40))
+    site.app.send_task("revoking", ["unwanted"], ignore_result=True)
+    site.app.send_task("quiet", [40], task_id="unwanted", ignore_result=True)
+    site.burst("-q", "celery")
+    assert site.notes("ran") == list(range(40))
+    assert len(site.notes("enqueued_total")) < 20

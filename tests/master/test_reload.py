@@ -376,3 +376,34 @@ def test_failed_exec_after_a_successful_check_keeps_the_old_master_running(rig: 
     rig.until_counts(done=3)
     assert [entry.attempt for entry in rig.ledger.starts(job)] == [1]
     assert pool.stop() == 0
+
+
+@on_redis
+def test_one_poll_starts_the_due_jobs_of_every_queue_while_the_master_imports(rig):
+    poll_on_request = """
+from batchq.worker.feeder import Feeder
+
+find_work = Feeder._find_work
+
+def poll_on_request(self):
+    if os.path.exists("poll"):
+        os.remove("poll")
+        self._poll_at = 0
+        find_work(self)
+    self._poll_at = time.monotonic() + 0.01
+
+Feeder._find_work = poll_on_request
+"""
+    rig.app(APP % "1" + poll_on_request)
+    queues = ["default", "a", "b", "c"]
+    pool = rig.start("-q", ",".join(queues))
+    (rig.folder / f"hold-import-{pool.pid}").touch()
+    pool.send(signal.SIGHUP)
+    rig.until((rig.folder / "importing").exists, "the new master imports the app")
+    jobs = [rig.enqueue("work", queue=queue, delay_ms=1) for queue in queues]
+    due_ms = rig.store.now_ms() + 2
+    rig.until(lambda: rig.store.now_ms() > due_ms, "the jobs are due")
+    (rig.folder / "poll").touch()
+    for job in jobs:
+        rig.until_started(job)
+    (rig.folder / f"hold-import-{pool.pid}").unlink()
