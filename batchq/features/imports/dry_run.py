@@ -13,13 +13,26 @@ from batchq.core.json import orjson
 from batchq.core.record import handler_name
 from batchq.core.registry import HandlerSpec
 from batchq.errors import ConfigError
-from batchq.features.imports.build import Build
+from batchq.features.imports.build import Build, Placed
 from batchq.features.imports.corrections.digests import ENQUEUED
 from batchq.features.imports.corrections.original import Outcomes
 from batchq.features.imports.listener import ImportListener
 from batchq.features.imports.opener import Input, InputOpener
 from batchq.features.imports.readers.columns import warn_of_unix_time
 from batchq.features.imports.readers.rows import Row, UnreadableRow, shorten
+
+
+def reusing_last_job(build: Build) -> Build:
+    """Return a builder with which the check of a row and its count share one job."""
+    last: tuple[object, Placed] | None = None
+
+    def build_once(value: Any) -> Placed:
+        nonlocal last
+        if last is None or last[0] is not value:
+            last = value, build(value)
+        return last[1]
+
+    return build_once
 
 
 class ArgumentCheck:
@@ -30,6 +43,7 @@ class ArgumentCheck:
         self._listener = listener
         self._options = opener.reader_options(input_.source)
         parameters = opener.parameters
+        self._shape = parameters.shape
         self._optional_text = [name for name in parameters.names if {str, NoneType} <= parameters.classes(name)]
         self._empty: Counter[str] = Counter()
         self._unix_times: set[str] = set()
@@ -55,7 +69,9 @@ class ArgumentCheck:
             return
         args, kwargs = job.get("args", []), job.get("kwargs", {})
         stored = self._by_name(args, kwargs)
-        self._empty.update(name for name in self._optional_text if stored.get(name) == "")
+        for name in self._optional_text:
+            if stored.get(name) == "":
+                self._empty[name] += 1
         handler = self._handler_of(job)
         if handler is None or not handler.validate:
             return
@@ -78,7 +94,9 @@ class ArgumentCheck:
         return handlers.get(name) if name in handlers else None
 
     def _by_name(self, args: list[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-        return dict(zip(self._opener.parameters.shape, args, strict=False)) | kwargs
+        if not args:
+            return kwargs.copy()
+        return dict(zip(self._shape, args, strict=False)) | kwargs
 
     def _column(self, parameter: str) -> str:
         columns = {name: column for column, name in self._input.column_map.parameters.items()}

@@ -134,3 +134,17 @@ def test_dead_row_does_not_extend_the_refusal_of_a_mostly_new_export(spool, set_
     spool.store.promote("default")
     load(spool, start + "4,1,ok\n5,1,ok\n6,1,ok\n").ended(0 if enqueued else 2)
     assert len(spool.jobs()) == enqueued
+
+
+@pytest.mark.parametrize(
+    ("day", "flags", "code", "rows"),
+    [(6, [], 0, []), (8, [], 2, []), (8, ["--only-changed"], 0, []), (8, ["--restart"], 0, [0, 1])],
+)
+def test_late_file_that_only_lacks_its_dead_row_needs_a_choice(spool, set_day, day, flags, code, rows):
+    tidied = "id,qty,state\n0,1,ok\n1,1,ok\n"
+    load(spool, tidied + "2,1,bad\n")
+    work(spool)
+    set_day(day)
+    spool.store.promote("default")
+    load(spool, tidied, *flags).ended(code, *(["--only-changed", "--restart"] if code else []))
+    assert work(spool) == rows

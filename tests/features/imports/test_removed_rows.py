@@ -4,6 +4,7 @@ import pytest
 
 from batchq.core.clock import SYSTEM
 from batchq.errors import StoreFull
+from batchq.features.imports.directory import Directory
 from batchq.stores.maintenance import delete_old
 from tests.features.imports.helpers import OPTIONS, load, lose_data, purge, work
 from tests.support.servers import flavours
@@ -124,3 +125,27 @@ def test_dead_rows_that_have_expired_are_left_out_with_a_warning(place):
     done = export_with_dead_rows(place, 4)
     assert done["enqueued"] == 1
     assert "2 dead rows of the last import have been deleted" in done["err"]
+
+
+@pytest.mark.gate
+def test_only_the_last_two_exports_keep_a_list_of_the_earlier_ones(spool, monkeypatch):
+    lists, put = {}, Directory.put
+
+    def record(directory, kind, name, value):
+        if kind == "waiting":
+            lists[name] = value
+        put(directory, kind, name, value)
+
+    monkeypatch.setattr(Directory, "put", record)
+    for number in range(6):
+        text = f"id,qty,state\n0,1,ok\n1,{number},ok\n2,{number},bad\n"
+        spool.imported(spool.write("in.csv", text), *OPTIONS, "--only-changed")
+        work(spool)
+    assert [len(entries) for entries in lists.values() if entries] == [4, 5]
+
+
+@pytest.mark.parametrize("place", flavours()[:1], indirect=True)
+def test_full_run_names_a_changed_url_as_a_cause(place):
+    export(place, 3, "--name", "stock")
+    done = export(place, 4, "--name", "stock", "--url", f"{place.url}?client_name=shop")
+    assert "the store's URL has changed" in done["err"]
