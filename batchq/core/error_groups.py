@@ -15,6 +15,8 @@ _QUOTED = r"""(?:'[^']*'|"[^"]*")"""
 #: Each pattern's first group is kept. A pattern is tried only if the line contains one of the texts before it.
 #: The patterns are compiled at their first use, because producers import this module too.
 _DATA = (
+    # The id of a lost worker, which is host.boot.pid.random.
+    (("worker ",), r"(\bworker )\S*\.[0-9a-f]{8}\.\d+\.\w{8,9}\b"),
     # URLs and email addresses.
     (("://", "url: /"), r"""(?:\b[a-z]{2,12}://|(\burl: )/)[^\s'"<>]*"""),
     (("@",), r"()(?<![\w.+%-])[\w.+%-]+@[\w-]+(?:\.[\w-]+)+"),

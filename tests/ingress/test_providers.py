@@ -139,13 +139,16 @@ def test_refusals_are_logged_and_counted(app, caplog, monkeypatch):
     monkeypatch.setattr("batchq.ingress.refusals.monotonic", lambda: 1.0)
     client = client_for(app, signature="github", name='a "b"', max_body="1MiB")
     assert "max_body_too_large" in caplog.text
+    [before] = text_string_to_metric_families(client.get("/metrics").text)
+    assert {sample.value for sample in before.samples} == {0}
     quotes = '"' * 600_000
     assert client.post(PATH, content=quotes, headers=sign("github", "e1", quotes)).status_code == 413
     for _ in range(3):
         client.post(PATH, content="{}")
     assert (caplog.text.count("status=401"), caplog.text.count("status=413")) == (1, 1)
     [family] = text_string_to_metric_families(client.get("/metrics").text)
-    assert [(*sample.labels.values(), sample.value) for sample in family.samples] == [
+    assert [sample.labels for sample in family.samples] == [sample.labels for sample in before.samples]
+    assert [(*sample.labels.values(), sample.value) for sample in family.samples if sample.value] == [
         ('a "b"', "401", 3),
         ('a "b"', "413", 1),
     ]
