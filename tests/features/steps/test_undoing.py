@@ -214,3 +214,39 @@ def test_job_that_was_cancelled_before_its_first_step_continues_under_a_new_clai
     ref = book.enqueue()
     harness.run_pending()
     assert (effects, ref.status()) == (["charge 2", "refund"], None)
+
+
+ENDS_WITHOUT_UNDOING = """
+import asyncio
+
+
+async def hang(in_step):
+    await current_job().astep("charge", note, "S")
+    await (current_job().astep("book", asyncio.sleep, 1000) if in_step else asyncio.sleep(1000))
+
+
+def crash():
+    current_job().step("charge", note, "S")
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+RETRIED = dict(max_attempts=2, backoff=[0.01])
+app.job(name="retried", durable=True, timeout=0.2, **RETRIED)(hang)
+app.job(name="final", durable=True, timeout=0.2, dead_on=JobTimeout)(hang)
+app.job(name="killed", durable=True, **RETRIED)(crash)
+app.job(name="plain", max_attempts=1)(crash)
+"""
+
+
+@on_spool
+@pytest.mark.parametrize("flags", [(), pytest.param(("-c", "2"), marks=pytest.mark.slow)])
+def test_durable_job_that_dies_of_a_timeout_or_a_kill_warns_once(rig, flags):
+    rig.app(ENDS_WITHOUT_UNDOING)
+    pool = rig.start(*flags)
+    jobs = []
+    for call in [("plain",), ("retried", True), ("final", False), ("killed",)]:
+        jobs.append(rig.enqueue(*call))
+        rig.until_counts(dead=len(jobs))
+    assert pool.stop() == 0
+    assert [sum(f"job={job} " in line for line in pool.lines("step_not_undone")) for job in jobs] == [0, 1, 1, 1]
+    assert rig.job(jobs[2]).attempts == 1
