@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from batchq.core.states import ResultCode
 from batchq.job import Claim
 from batchq.spool.engine.database import Database, QueueTransaction
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import ACTIVE, sql
 
 #: A job's record, as a column of a query on the `job` table.
 CHECKPOINT = "(SELECT CAST(record AS BLOB) FROM checkpoint WHERE checkpoint.queue=job.queue AND checkpoint.id=job.id)"
 
-_OF_CLAIM = sql(f"SELECT {CHECKPOINT} FROM job WHERE queue=? AND id=? AND state=2 AND owner=? AND attempts=?")
+_OF_CLAIM = sql(f"SELECT {CHECKPOINT} FROM job WHERE queue=? AND id=? AND state={ACTIVE} AND owner=? AND attempts=?")
 _GET = sql("SELECT CAST(record AS BLOB) FROM checkpoint WHERE queue=? AND id=?")
 _PUT = sql("INSERT OR REPLACE INTO checkpoint(queue,id,record) VALUES(?,?,?)")
 _DELETE = sql("DELETE FROM checkpoint WHERE queue=? AND id=?")

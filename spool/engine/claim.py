@@ -10,13 +10,13 @@ from batchq.core.store import MAX_JOBS
 from batchq.job import Claim, Claims
 from batchq.spool.engine import damage, dead_calls, delayed, lease, overrides, promotion, ready, records
 from batchq.spool.engine.database import Database, QueueTransaction
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import ACTIVE, sql
 
 #: A claim promotes this many due jobs, or as many as it wants, so that a busy queue does not depend on a master.
 _PROMOTE_LIMIT = 100
 
 _WORKER = sql(
-    f"SELECT ({lease.LEASE_END}),(SELECT count(*) FROM job WHERE state=2 AND queue=?1 AND owner=?2),"
+    f"SELECT ({lease.LEASE_END}),(SELECT count(*) FROM job WHERE state={ACTIVE} AND queue=?1 AND owner=?2),"
     + dead_calls.ANY_PENDING
 )
 _WORKER_AND_TAGS = sql(f"{_WORKER},({overrides.TAGS})")

@@ -13,14 +13,27 @@ from batchq.job import ERRORS_KEPT, pack_error
 from batchq.spool.engine import finish, records
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.records import HISTORY, MAX_NUMBER, NUMBERS, VALID, JobColumns, JobRecord
-from batchq.spool.engine.schema import COUNTS, STATE, STATE_OF, full_scan, sql
+from batchq.spool.engine.schema import (
+    ACTIVE,
+    COMPLETED,
+    COUNTS,
+    DEAD,
+    DELAYED,
+    PENDING,
+    STATE,
+    STATE_OF,
+    full_scan,
+    sql,
+)
 
 _CHECK = sql(f"SELECT {VALID},{HISTORY} FROM job WHERE seq=?")
 _RECORD = sql(f"SELECT id,state,batch,{HISTORY},{','.join(NUMBERS)} FROM job WHERE seq=?")
 _RESET = sql(f"UPDATE job SET id=?,{'=?,'.join(NUMBERS)}=? WHERE seq=?")
 _NOTE = sql("INSERT OR REPLACE INTO note(seq,reason,errors) VALUES(?,'unreadable',?)")
-_NEVER_DUE = sql(f"SELECT seq FROM job WHERE state=1 AND queue=? AND at>={MAX_NUMBER} LIMIT 1000")
-_STATELESS = full_scan("SELECT seq FROM job WHERE queue=? AND state NOT IN (0,1,2,3,4)")
+_NEVER_DUE = sql(f"SELECT seq FROM job WHERE state={DELAYED} AND queue=? AND at>={MAX_NUMBER} LIMIT 1000")
+_STATELESS = full_scan(
+    f"SELECT seq FROM job WHERE queue=? AND state NOT IN ({PENDING},{DELAYED},{ACTIVE},{DEAD},{COMPLETED})"
+)
 _RECOUNT = full_scan("SELECT state,count(*) FROM job WHERE queue=? GROUP BY state")
 
 

@@ -7,15 +7,15 @@ from typing import Final
 
 from batchq.spool.engine import ready, records
 from batchq.spool.engine.database import QueueTransaction
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import DELAYED, sql
 
 #: The `at` of a job that waits for its sequence, and so has no due time.
 BLOCKED: Final = 2**53
 
 #: Finds the earliest valid due time of the queue `?1`.
-EARLIEST = sql(f"SELECT at FROM job WHERE state=1 AND queue=?1 AND at<{BLOCKED} ORDER BY at,place LIMIT 1")
-_MOVE = sql("UPDATE job SET state=1,at=?,place=?,owner=NULL WHERE seq=?")
-_DUE = sql("SELECT seq,id FROM job WHERE state=1 AND queue=? AND at<=? ORDER BY at,place LIMIT ?")
+EARLIEST = sql(f"SELECT at FROM job WHERE state={DELAYED} AND queue=?1 AND at<{BLOCKED} ORDER BY at,place LIMIT 1")
+_MOVE = sql(f"UPDATE job SET state={DELAYED},at=?,place=?,owner=NULL WHERE seq=?")
+_DUE = sql(f"SELECT seq,id FROM job WHERE state={DELAYED} AND queue=? AND at<=? ORDER BY at,place LIMIT ?")
 _ANY_JOURNAL = sql("SELECT 1 FROM journal WHERE queue=? LIMIT 1")
 _suspended = records.ListStatement(
     "SELECT seq FROM job CROSS JOIN journal ON journal.queue=?1 AND journal.id=job.id "
@@ -35,7 +35,7 @@ def due(tx: QueueTransaction, limit: int) -> list[tuple[int, str]]:
 
 def add_new(tx: QueueTransaction, jobs: Sequence[records.NewRecord]) -> None:
     _notify_if_earliest(tx, min(job[2] for job in jobs))
-    records.insert(tx, 1, jobs)
+    records.insert(tx, DELAYED, jobs)
     tx.counters["n_delayed"] += len(jobs)
 
 

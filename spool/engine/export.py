@@ -8,15 +8,15 @@ from batchq.core.states import State
 from batchq.spool.engine.database import Database
 from batchq.spool.engine.delayed import BLOCKED
 from batchq.spool.engine.records import HISTORY
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import DELAYED, PENDING, sql
 
 _NUMBERS = ("-rank", "at", "attempts", "forgiven", "crashes", "lost", "given")
 # The casts keep a value of the wrong type from reaching the other store.
 _COLUMNS = f"id,{','.join(f'CAST({name} AS INTEGER)' for name in _NUMBERS)},CAST(row AS BLOB),{HISTORY},batch"
 _LISTS = {
-    State.PENDING: sql(f"SELECT {_COLUMNS} FROM job WHERE state=0 AND queue=? ORDER BY rank,place LIMIT ?"),
+    State.PENDING: sql(f"SELECT {_COLUMNS} FROM job WHERE state={PENDING} AND queue=? ORDER BY rank,place LIMIT ?"),
     State.DELAYED: sql(
-        f"SELECT {_COLUMNS} FROM job WHERE state=1 AND queue=? AND at<{BLOCKED} ORDER BY at,place LIMIT ?"
+        f"SELECT {_COLUMNS} FROM job WHERE state={DELAYED} AND queue=? AND at<{BLOCKED} ORDER BY at,place LIMIT ?"
     ),
 }
 

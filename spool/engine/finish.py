@@ -26,7 +26,7 @@ from batchq.spool.engine import (
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.insert import insert
 from batchq.spool.engine.records import JobColumns
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import COMPLETED, DEAD, sql
 
 
 class _InUse(NamedTuple):
@@ -59,7 +59,7 @@ def completed(
         retained = [job for job in jobs if job.id in keep_ms]
         for job in retained:
             records.save_note(tx, job, result=outcomes[job.id].result)
-        tx.db.executemany(_KEEP, [(4, tx.now + keep_ms[job.id], job.noted, job.seq) for job in retained])
+        tx.db.executemany(_KEEP, [(COMPLETED, tx.now + keep_ms[job.id], job.noted, job.seq) for job in retained])
         tx.counters["n_completed"] += len(retained)
         # An older master deletes a retained job without remembering its id.
         _remember(tx, retained, retention)
@@ -71,7 +71,7 @@ def dead(tx: QueueTransaction, jobs: Sequence[JobColumns], *, on_dead: bool = Fa
     """The jobs' notes have their reasons. With `on_dead`, the jobs are queued for the application's hooks."""
     if not jobs:
         return
-    tx.db.executemany(_KEEP, [(3, tx.now, job.noted, job.seq) for job in jobs])
+    tx.db.executemany(_KEEP, [(DEAD, tx.now, job.noted, job.seq) for job in jobs])
     tx.counters["n_dead"] += len(jobs)
     tx.counters["dead"] += len(jobs)
     _release(tx, jobs, "dead", {})

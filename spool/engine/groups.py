@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from batchq.spool.engine import records
 from batchq.spool.engine.database import QueueTransaction
-from batchq.spool.engine.schema import enable_ordering, sql
+from batchq.spool.engine.schema import PENDING, enable_ordering, sql
 
 #: This is added to the `place` of a ready job with a group, so that the index of pending jobs has the others first.
 PLACE_OFFSET: Final = 2**52
@@ -34,13 +34,14 @@ _forget = records.ListStatement("DELETE FROM group_member WHERE queue=?1 AND seq
 
 _GROUPED_JOBS = sql(
     "SELECT m.seq,weight FROM group_member m INDEXED BY group_member_ready CROSS JOIN job ON job.seq=m.seq "
-    "WHERE m.queue=? AND m.rank=? AND name=? AND m.place IS NOT NULL AND +state=0 ORDER BY m.place LIMIT ? OFFSET ?"
+    f"WHERE m.queue=? AND m.rank=? AND name=? AND m.place IS NOT NULL AND +state={PENDING} "
+    "ORDER BY m.place LIMIT ? OFFSET ?"
 )
-_UNGROUPED = f"FROM job WHERE state=0 AND queue=?1 AND rank={{}} AND place<{PLACE_BOUNDARY} ORDER BY place"
+_UNGROUPED = f"FROM job WHERE state={PENDING} AND queue=?1 AND rank={{}} AND place<{PLACE_BOUNDARY} ORDER BY place"
 _UNGROUPED_JOBS = sql(f"SELECT seq,1 {_UNGROUPED.format('?2')} LIMIT ?3 OFFSET ?4")
 _NEXT_RANK = sql(
     "SELECT rank,"
-    "(SELECT seq FROM job WHERE state=0 AND queue=?1 AND rank<t.rank ORDER BY rank,place LIMIT 1),"
+    f"(SELECT seq FROM job WHERE state={PENDING} AND queue=?1 AND rank<t.rank ORDER BY rank,place LIMIT 1),"
     f"(SELECT seq {_UNGROUPED.format('t.rank')} LIMIT 1) "
     "FROM group_turn t WHERE queue=?1 ORDER BY rank LIMIT 1"
 )
@@ -77,7 +78,7 @@ def assign(tx: QueueTransaction, groups: Mapping[str, tuple[str, int]]) -> None:
     for job_id, (name, weight) in groups.items():
         [[seq, rank, state, place]] = tx.db.execute(_NEW_JOB, (tx.queue, job_id))
         tx.db.execute(_ASSIGN, (tx.queue, seq, rank, name, weight))
-        if state == 0:
+        if state == PENDING:
             _link(tx, seq, place, (rank, name))
 
 

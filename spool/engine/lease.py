@@ -8,7 +8,7 @@ from batchq.core.states import ResultCode
 from batchq.job import Claim, DeadCall, Leases, Renewal, Sealed
 from batchq.spool.engine import damage, dead_calls, records, review
 from batchq.spool.engine.database import Database, QueueTransaction
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import ACTIVE, sql
 
 #: Finds the end of the lease of worker `?2` in queue `?1`.
 LEASE_END = sql("SELECT until FROM lease WHERE queue=?1 AND worker=?2")
@@ -16,7 +16,7 @@ _START = sql("INSERT OR REPLACE INTO lease(queue,worker,until,lease_ms) VALUES(?
 _RENEW = sql("UPDATE lease SET until=?,lease_ms=? WHERE queue=? AND worker=? AND until>0")
 _LONGEST = sql("SELECT max(lease_ms) FROM lease WHERE queue=? AND until>0")
 _SHORTEN = sql("UPDATE lease SET until=?2 WHERE queue=?1 AND until>?2")
-_CANCELLED = sql("SELECT id,attempts FROM job WHERE state=2 AND queue=? AND owner=? AND cancel=1")
+_CANCELLED = sql(f"SELECT id,attempts FROM job WHERE state={ACTIVE} AND queue=? AND owner=? AND cancel=1")
 _SEAL = sql("UPDATE lease SET until=0 WHERE queue=? AND worker=?")
 _DELETE = sql("DELETE FROM lease WHERE queue=? AND worker=?")
 _ALL = sql("SELECT worker,until FROM lease WHERE queue=?")

@@ -10,7 +10,7 @@ from batchq.core.gates import Line
 from batchq.core.json import orjson
 from batchq.job import Claim
 from batchq.spool.engine.database import QueueTransaction
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import DELAYED, sql
 
 #: A woken job has been made ready by its limiter, and is not admitted yet.
 ADMITTED, WAITING, WOKEN = "a", "w", "c"
@@ -38,7 +38,7 @@ _IS_WAITER = sql(
 )
 _REMOVE_WAITER = sql("DELETE FROM waiter WHERE queue=? AND gate=? AND place=?")
 _NEXT_WAITER = sql(
-    "SELECT attempts=token,w.id,token,w.place,seq,CASE WHEN state=1 THEN at END,gate,attempts-forgiven "
+    f"SELECT attempts=token,w.id,token,w.place,seq,CASE WHEN state={DELAYED} THEN at END,gate,attempts-forgiven "
     "FROM waiter w "
     "LEFT JOIN job ON job.queue=w.queue AND job.id=w.id "
     "WHERE w.queue=? AND gate=? AND w.place>? ORDER BY w.place LIMIT 1"

@@ -18,7 +18,7 @@ from batchq.spool.engine import (
     unique,
 )
 from batchq.spool.engine.database import Database, QueueTransaction
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import COMPLETED, DELAYED, sql
 
 #: The most limiters to check, and the most rows to delete from one table, in one call.
 _CHECK_LIMIT, _DELETE_LIMIT = 500, 1000
@@ -29,10 +29,10 @@ _FORGET_IDS = sql(
 )
 _PROBE = sql(
     f"SELECT n_pending AND NOT paused,({delayed.EARLIEST}),"
-    f"EXISTS(SELECT 1 FROM job WHERE state=1 AND queue=?1 AND at>={records.MAX_NUMBER}) "
+    f"EXISTS(SELECT 1 FROM job WHERE state={DELAYED} AND queue=?1 AND at>={records.MAX_NUMBER}) "
     "OR EXISTS(SELECT 1 FROM deadline WHERE queue=?1 AND at<=?2) "
     "OR EXISTS(SELECT 1 FROM gone WHERE queue=?1 AND until<=?2) "
-    "OR EXISTS(SELECT 1 FROM job WHERE state=4 AND queue=?1 AND at<=?2) "
+    f"OR EXISTS(SELECT 1 FROM job WHERE state={COMPLETED} AND queue=?1 AND at<=?2) "
     "OR EXISTS(SELECT 1 FROM visit WHERE queue=?1 AND at<=?2) "
     "OR EXISTS(SELECT 1 FROM limit_override WHERE queue=?1 AND until<=?2) "
     "OR EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND ended BETWEEN ?5 AND ?2-?3) "

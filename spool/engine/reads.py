@@ -22,13 +22,13 @@ from batchq.spool.engine.groups import PLACE_BOUNDARY
 from batchq.spool.engine.permits import RESUMED_LEAD_US
 from batchq.spool.engine.ready import RESUMED_BOUNDARY
 from batchq.spool.engine.records import HISTORY
-from batchq.spool.engine.schema import COUNTERS, COUNTS, STATE, STATE_OF, sql
+from batchq.spool.engine.schema import COUNTERS, COUNTS, DELAYED, PENDING, STATE, STATE_OF, sql
 from batchq.spool.engine.steps import WAITS
 
 _JOB = (
     "seq,id,state,rank,place,at,attempts,forgiven,crashes,lost,cancel,owner,CAST(row AS BLOB),batch,"
     "CASE WHEN noted THEN (SELECT reason FROM note WHERE note.seq=job.seq) END,"
-    f"{HISTORY},{CHECKPOINT},CASE WHEN state=1 THEN {WAITS} END,"
+    f"{HISTORY},{CHECKPOINT},CASE WHEN state={DELAYED} THEN {WAITS} END,"
     f"CASE WHEN at={BLOCKED} THEN (SELECT due FROM sequence_member m WHERE m.queue=job.queue AND m.seq=job.seq) END,"
     "CASE WHEN noted THEN (SELECT CAST(result AS BLOB) FROM note WHERE note.seq=job.seq) END"
 )
@@ -39,15 +39,19 @@ _QUEUES = sql(
 )
 _NEXT_HEAD = sql(
     "SELECT rank,at,"
-    f"(SELECT at FROM job WHERE state=0 AND queue=?1 AND rank=head.rank AND place>{RESUMED_BOUNDARY} ORDER BY place),"
-    f"(SELECT at FROM job WHERE state=0 AND queue=?1 AND rank=head.rank AND place>{PLACE_BOUNDARY} ORDER BY place) "
-    "FROM job head WHERE state=0 AND queue=?1 AND rank>?2 ORDER BY rank,place LIMIT 1"
+    "(SELECT at FROM job "
+    f"WHERE state={PENDING} AND queue=?1 AND rank=head.rank AND place>{RESUMED_BOUNDARY} ORDER BY place),"
+    "(SELECT at FROM job "
+    f"WHERE state={PENDING} AND queue=?1 AND rank=head.rank AND place>{PLACE_BOUNDARY} ORDER BY place) "
+    f"FROM job head WHERE state={PENDING} AND queue=?1 AND rank>?2 ORDER BY rank,place LIMIT 1"
 )
 _OTHER_COUNTS = sql(
     f"SELECT ({dead_calls.COUNT}),({sequences.COUNT_BLOCKED}),"
     "(SELECT count(*) FROM sequence_member INDEXED BY sequence_member_halted WHERE queue=?1 AND halted IS NOT NULL)"
 )
-_DUE = sql("SELECT count(*),coalesce(CAST(?2-min(at) AS INTEGER),0) FROM job WHERE state=1 AND queue=?1 AND at<=?2")
+_DUE = sql(
+    f"SELECT count(*),coalesce(CAST(?2-min(at) AS INTEGER),0) FROM job WHERE state={DELAYED} AND queue=?1 AND at<=?2"
+)
 # Positions are times in us, except for the small numbers that 0.2.0 assigned. Those of resumed jobs have a lead.
 _LIMITED = sql(
     f"SELECT count(*),?2-max(CASE WHEN place>1e12 THEN (?2-CAST(place/1000 AS INTEGER))%{RESUMED_LEAD_US // 1000} END) "

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Sequence
 from batchq.core.store import MAX_BYTES
 from batchq.spool.engine import groups, places, records
 from batchq.spool.engine.database import QueueTransaction
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import ACTIVE, PENDING, sql
 
 #: A job's id, next token, row, forgiven attempts, crashes, losses and `Claim.ready_ms`, and its row id if it may be
 #: damaged.
@@ -19,21 +19,22 @@ Candidate = tuple[str, int, bytes, int, int, int, int, int | None]
 RESUMED_BOUNDARY = -(2**49)
 _WOKEN = 3 * RESUMED_BOUNDARY // 2
 
-_MOVE = sql("UPDATE job SET state=0,place=?,at=min(at,?),owner=NULL WHERE seq=?")
+_MOVE = sql(f"UPDATE job SET state={PENDING},place=?,at=min(at,?),owner=NULL WHERE seq=?")
 _FIRST_WOKEN = f"place>={_WOKEN} AND place<{RESUMED_BOUNDARY} ORDER BY place LIMIT {places.SEARCHED}"
 _WOKEN_IN_GROUP = sql(f"SELECT place FROM group_member WHERE queue=? AND rank=? AND name=? AND {_FIRST_WOKEN}")
 _WOKEN_WITHOUT_GROUP = sql(
-    f"SELECT place FROM job WHERE state=0 AND queue=? AND rank=(SELECT rank FROM job WHERE seq=?) AND {_FIRST_WOKEN}"
+    f"SELECT place FROM job WHERE state={PENDING} AND queue=? "
+    f"AND rank=(SELECT rank FROM job WHERE seq=?) AND {_FIRST_WOKEN}"
 )
 _COLUMNS = (
     "id,attempts+1,CAST(row AS BLOB),forgiven,crashes,lost,(attempts>forgiven OR noted)*at,"
     f"CASE WHEN noted OR NOT {records.VALID} THEN seq END"
 )
-_FIRST = "FROM job WHERE state=0 AND queue=? ORDER BY rank,place LIMIT ?"
+_FIRST = f"FROM job WHERE state={PENDING} AND queue=? ORDER BY rank,place LIMIT ?"
 _READ_FIRST = sql(f"SELECT {_COLUMNS} {_FIRST}")
 _READ_ONE = sql(f"SELECT {_COLUMNS} FROM job WHERE seq=?")
 # OR ROLLBACK avoids a statement journal, which would be a temporary file per call.
-_CLAIM = "UPDATE OR ROLLBACK job SET state=2,attempts=attempts+1,owner=? WHERE seq"
+_CLAIM = f"UPDATE OR ROLLBACK job SET state={ACTIVE},attempts=attempts+1,owner=? WHERE seq"
 _CLAIM_FIRST = sql(f"{_CLAIM} IN (SELECT seq {_FIRST})")
 _CLAIM_ONE = sql(f"{_CLAIM}=?")
 
@@ -44,7 +45,7 @@ def count(tx: QueueTransaction) -> int:
 
 def push_new(tx: QueueTransaction, jobs: Sequence[records.NewRecord]) -> None:
     """Store new jobs at the back of their priorities."""
-    records.insert(tx, 0, jobs)
+    records.insert(tx, PENDING, jobs)
     _added(tx, len(jobs))
 
 

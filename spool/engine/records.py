@@ -11,7 +11,7 @@ from batchq.core.record import HEAD_BYTES, PolicyRow
 from batchq.core.states import State
 from batchq.job import ERRORS_KEPT
 from batchq.spool.engine.database import QueueTransaction
-from batchq.spool.engine.schema import STATE_OF, sql
+from batchq.spool.engine.schema import ACTIVE, COMPLETED, STATE_OF, sql
 
 #: Every valid number is below this. SQLite accepts any type in any column, and sorts text and blobs above numbers.
 MAX_NUMBER: Final = 2**63 - 2**32
@@ -56,10 +56,10 @@ class JobRecord(JobColumns):
 
 _REF = "id,seq,attempts,given,noted,batch"
 _RECORD = f"{_REF},forgiven,crashes,lost,cancel,at,coalesce(substr(CAST(row AS BLOB),1,{2 * HEAD_BYTES}),x'')"
-_HELD_REFS = sql(f"SELECT {_REF} FROM job WHERE state=2 AND queue=? AND owner=?")
-_HELD = sql(f"SELECT {VALID},rank,place,{_RECORD} FROM job WHERE state=2 AND queue=? AND owner=?")
+_HELD_REFS = sql(f"SELECT {_REF} FROM job WHERE state={ACTIVE} AND queue=? AND owner=?")
+_HELD = sql(f"SELECT {VALID},rank,place,{_RECORD} FROM job WHERE state={ACTIVE} AND queue=? AND owner=?")
 _FIND = sql(f"SELECT state,{_RECORD} FROM job WHERE queue=? AND id=?")
-_EXPIRED = sql(f"SELECT {_REF} FROM job WHERE state=4 AND queue=? AND at<=? ORDER BY at LIMIT ?")
+_EXPIRED = sql(f"SELECT {_REF} FROM job WHERE state={COMPLETED} AND queue=? AND at<=? ORDER BY at LIMIT ?")
 _INSERT = sql("INSERT INTO job(queue,id,state,rank,place,at,given,row,batch) VALUES(?,?,?,?,?,?,?,?,nullif(?,''))")
 _ROW = sql("SELECT CAST(row AS BLOB) FROM job WHERE seq=?")
 _REPLACE_ROW = sql("UPDATE job SET row=? WHERE seq=?")

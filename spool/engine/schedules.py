@@ -9,7 +9,7 @@ from batchq.core.schedule import DIRECTORY, MISSING, Changed, ScheduleChange
 from batchq.core.states import ResultCode
 from batchq.spool.engine.database import Database, Transaction
 from batchq.spool.engine.insert import insert
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import ACTIVE, DELAYED, PENDING, sql
 
 
 def _for_both(statement: str) -> dict[bool, str]:
@@ -20,7 +20,7 @@ def _for_both(statement: str) -> dict[bool, str]:
 _GET = _for_both("SELECT CAST(record AS BLOB) FROM {} WHERE queue=? AND name=?")
 _PUT = _for_both("INSERT OR REPLACE INTO {}(queue,name,record) VALUES(?,?,?)")
 _DELETE = _for_both("DELETE FROM {} WHERE queue=? AND name=?")
-_UNFINISHED = sql("SELECT state FROM job WHERE queue=? AND id=? AND state IN (0,1,2)")
+_UNFINISHED = sql(f"SELECT state FROM job WHERE queue=? AND id=? AND state IN ({PENDING},{DELAYED},{ACTIVE})")
 _ALL = _for_both("SELECT name,CAST(record AS BLOB) FROM {} WHERE queue=?")
 _QUEUES = sql("SELECT DISTINCT queue FROM schedule ORDER BY queue")
 #: The row with an empty name has the token of missing records.

@@ -28,12 +28,12 @@ from batchq.core.steps import (
 from batchq.spool.engine import checkpoints, deadlines, delayed, records
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.records import JobRecord
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import ACTIVE, sql
 
 #: What a job waits for, as a column of a query on the `job` table.
 WAITS = "(SELECT CAST(waits AS TEXT) FROM journal WHERE journal.queue=job.queue AND journal.id=job.id)"
 
-_IS_HELD = sql("SELECT 1 FROM job WHERE queue=? AND id=? AND state=2 AND owner=? AND attempts=?")
+_IS_HELD = sql(f"SELECT 1 FROM job WHERE queue=? AND id=? AND state={ACTIVE} AND owner=? AND attempts=?")
 _STATE = sql("SELECT CAST(signals AS TEXT),CAST(waits AS TEXT) FROM journal WHERE queue=? AND id=?")
 _CREATE = sql("INSERT OR REPLACE INTO journal(queue,id,signals,waits) VALUES(?,?,?,?)")
 _SET_SIGNALS = sql("UPDATE journal SET signals=?3 WHERE queue=?1 AND id=?2")

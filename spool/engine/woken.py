@@ -8,7 +8,7 @@ from typing import NamedTuple
 from batchq.core.gates import Line
 from batchq.spool.engine import lines, permits, ready
 from batchq.spool.engine.database import QueueTransaction
-from batchq.spool.engine.schema import sql
+from batchq.spool.engine.schema import PENDING, sql
 
 #: A rank is a negated priority. Once a job is found to be claimed, this is added, which puts it behind the others.
 _CLAIMED = 1000
@@ -17,14 +17,14 @@ _LOWEST_RANK = -100
 _ADD = sql("INSERT OR REPLACE INTO woken(queue,gate,rank,id) VALUES(?,?,?,?)")
 _REMOVE = sql("DELETE FROM woken WHERE queue=? AND gate=? AND rank=? AND id=?")
 _FIRST = sql(
-    "SELECT w.rank,w.id,CASE WHEN state=0 THEN attempts END FROM woken w "
+    f"SELECT w.rank,w.id,CASE WHEN state={PENDING} THEN attempts END FROM woken w "
     "LEFT JOIN job ON job.queue=w.queue AND job.id=w.id "
     "WHERE w.queue=? AND gate=? AND w.rank>=? ORDER BY w.rank,w.id LIMIT 1"
 )
 _ALL = sql("SELECT rank,id FROM woken WHERE queue=? AND gate=?")
 _READY = sql(
     "SELECT w.id,attempts,seq,place FROM woken w CROSS JOIN job ON job.queue=w.queue AND job.id=w.id "
-    f"WHERE w.queue=? AND gate=? AND w.rank<{_CLAIMED + _LOWEST_RANK} AND +state=0"
+    f"WHERE w.queue=? AND gate=? AND w.rank<{_CLAIMED + _LOWEST_RANK} AND +state={PENDING}"
 )
 
 

@@ -10,16 +10,15 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from batchq.core.json import orjson
-from batchq.core.states import State
 from batchq.spool.engine.delayed import BLOCKED
 from batchq.spool.engine.groups import PLACE_BOUNDARY, PLACE_OFFSET
 from batchq.spool.engine.ready import RESUMED_BOUNDARY
-from batchq.spool.engine.schema import COUNTS, STATE, enable_ordering, full_scan
+from batchq.spool.engine.schema import ACTIVE, COUNTS, DEAD, DELAYED, PENDING, STATE, enable_ordering, full_scan
 
-_DEAD = STATE[State.DEAD]
 _STATES = ",".join(map(str, sorted(STATE.values())))
 _UNLEASED = (
-    "state=2 AND owner IS NOT NULL AND NOT EXISTS(SELECT 1 FROM lease WHERE lease.queue=job.queue AND worker=owner)"
+    f"state={ACTIVE} AND owner IS NOT NULL "
+    "AND NOT EXISTS(SELECT 1 FROM lease WHERE lease.queue=job.queue AND worker=owner)"
 )
 _NOTELESS = "noted=1 AND NOT EXISTS(SELECT 1 FROM note WHERE note.seq=job.seq)"
 _JOBLESS = "NOT EXISTS(SELECT 1 FROM job WHERE job.seq=note.seq AND noted=1)"
@@ -40,10 +39,10 @@ _NO_TURN = (
     "FROM group_member m WHERE place IS NOT NULL "
     "AND NOT EXISTS(SELECT 1 FROM group_turn t WHERE t.queue=m.queue AND t.rank=m.rank AND t.name=m.name)"
 )
-_ENDED_IN_PLACE = "position IS NOT NULL AND halted IS NULL AND seq IN (SELECT seq FROM job WHERE state>2)"
+_ENDED_IN_PLACE = f"position IS NOT NULL AND halted IS NULL AND seq IN (SELECT seq FROM job WHERE state>{ACTIVE})"
 _MEMBER = "FROM sequence_member m WHERE m.queue=job.queue AND m.seq=job.seq"
 _BLOCKED_BY_NOTHING = (
-    f"state=1 AND at={BLOCKED} AND NOT EXISTS(SELECT 1 {_MEMBER} AND blocked AND EXISTS"
+    f"state={DELAYED} AND at={BLOCKED} AND NOT EXISTS(SELECT 1 {_MEMBER} AND blocked AND EXISTS"
     "(SELECT 1 FROM sequence_member e WHERE e.queue=m.queue AND e.name=m.name AND e.position<m.position))"
 )
 _BLOCKED_COUNTS = "SELECT queue,count(*) FROM sequence_member WHERE blocked GROUP BY queue"
@@ -68,17 +67,17 @@ FAULTS: Final = (
     Fault(
         "{n} jobs in an invalid state (repair: mark as dead)",
         full_scan(f"SELECT count(*) FROM job WHERE state NOT IN ({_STATES})"),
-        (full_scan(f"UPDATE job SET state={_DEAD},at=:now,owner=NULL WHERE state NOT IN ({_STATES})"),),
+        (full_scan(f"UPDATE job SET state={DEAD},at=:now,owner=NULL WHERE state NOT IN ({_STATES})"),),
     ),
     Fault(
         "{n} active jobs that no worker holds (repair: return to the queue without counting an attempt)",
-        full_scan("SELECT count(*) FROM job WHERE state=2 AND owner IS NULL"),
-        (full_scan("UPDATE job SET state=0,forgiven=forgiven+1 WHERE state=2 AND owner IS NULL"),),
+        full_scan(f"SELECT count(*) FROM job WHERE state={ACTIVE} AND owner IS NULL"),
+        (full_scan(f"UPDATE job SET state={PENDING},forgiven=forgiven+1 WHERE state={ACTIVE} AND owner IS NULL"),),
     ),
     Fault(
         "{n} jobs that have an owner and are not active",
-        full_scan("SELECT count(*) FROM job WHERE state<>2 AND owner IS NOT NULL"),
-        (full_scan("UPDATE job SET owner=NULL WHERE state<>2 AND owner IS NOT NULL"),),
+        full_scan(f"SELECT count(*) FROM job WHERE state<>{ACTIVE} AND owner IS NOT NULL"),
+        (full_scan(f"UPDATE job SET owner=NULL WHERE state<>{ACTIVE} AND owner IS NOT NULL"),),
     ),
     Fault(
         "{n} active jobs of workers without a lease (repair: let the next master recover them)",
@@ -161,7 +160,7 @@ FAULTS: Final = (
         "{n} batches whose pending count does not match their jobs (`batchq batches` shows them; close them manually)",
         full_scan(
             "SELECT count(*) FROM batch LEFT JOIN (SELECT queue AS q,batch AS b,count(*) AS n FROM job "
-            "WHERE batch IS NOT NULL AND state<3 GROUP BY queue,batch) ON q=queue AND b=id "
+            f"WHERE batch IS NOT NULL AND state<{DEAD} GROUP BY queue,batch) ON q=queue AND b=id "
             "WHERE total-completed-dead-cancelled<>coalesce(n,0)"
         ),
         (),
