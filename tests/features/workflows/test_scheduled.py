@@ -49,7 +49,10 @@ def test_a_retried_run_submits_its_workflow_once(app, nightly, jobs):
 def test_failed_or_cancelled_workflow_does_not_block_the_next_run(app, nightly, jobs, end):
     jobs.run_for(15)
     [stats] = app.workflows()
-    assert app.cancel(f"{stats.id}.0") if end == "fails" else app.get_workflow(stats.id).cancel()
+    if end == "fails":
+        assert app.cancel(f"{stats.id}.0") == "cancelled"
+    else:
+        assert app.get_workflow(stats.id).cancel()
     jobs.run_for(5)
     assert counts(app) == (2, 0)
 
