@@ -14,7 +14,7 @@ from batchq import log
 from batchq.core.clock import monotonic
 from batchq.core.store import NotConfirmed
 from batchq.errors import QueueUnavailable
-from batchq.stores.redis.durability import PAUSE_S, Confirmation, check_same_primary, queues_by_node
+from batchq.stores.redis.durability import PAUSE_S, PROBE_S, Confirmation, check_same_primary, queues_by_node
 from batchq.stores.redis.transport.connector import Connector
 from batchq.stores.redis.transport.link import Link
 from batchq.stores.redis.transport.replies import Command
@@ -22,10 +22,9 @@ from batchq.stores.redis.transport.sentinel import SentinelConnector
 
 #: The longest wait, unless it must outlast a sync or a Sentinel failover. It counts towards a running job's timeout.
 MAX_WAIT_S = 1.0
-#: After a wait has failed, the next one of full length comes this many times its length later.
+#: After a wait has failed, the next one of full length comes this many times its length later. Until then, there is a
+#: probe every PAUSE_S.
 SKIP_FACTOR = 10
-#: Until then, a wait of this length every PAUSE_S notices a replica that has returned.
-PROBE_S = 0.1
 LOG_AGAIN_S = 60.0
 
 

@@ -19,6 +19,7 @@ from tests.support.rig import opened
 from tests.support.servers import Server, flavours, free_port
 from tests.support.snippets import override
 from tests.support.spools import a_job
+from tests.support.timeouts import retry_once
 from tests.support.topology import Watched
 from tests.support.waiting import until
 
@@ -90,6 +91,33 @@ def test_workflows_and_callbacks_go_on_and_warn_once(redis_server, app_on, short
     assert len(reasons(caplog, "not_confirmed")) == 1
     with pytest.raises(NotConfirmed, match="a replica is missing"):
         app.enqueue("work")
+
+
+def test_unconfirmed_enqueue_ends_an_outage(redis_server, prefix, spool, short_wait, monkeypatch):
+    """Otherwise, only one job per second would reach a promoted replica."""
+    retry_once(monkeypatch)
+    monkeypatch.setattr("batchq.stores.redis.transport.connect.PROBE_EVERY_S", 3600)
+    monkeypatch.setattr("batchq.stores.redis.transport.connect.PROBE_WAIT_S", 30)
+    settings = {"prefix": prefix, "spool": spool, "fallback_ephemeral": True, "enqueue_confirm": "replicas:1"}
+    with Proxy(redis_server.port) as proxy, App(proxy.url, **settings) as app:
+        proxy.refusing = True
+        app.enqueue("work")
+        proxy.refusing = False
+        app.store._links._probe_at = 0
+        assert all(app.enqueue("work").spooled for _ in range(3))
+        assert app.store.stats("default").counts["pending"] == 3
+
+
+def test_enqueue_waits_in_full_only_once_for_a_replica_that_is_known_to_be_down(
+    redis_server, app_on, short_wait, waits, monkeypatch
+):
+    monkeypatch.setattr("batchq.stores.redis.durability.PROBE_S", 0.001)
+    app = app_on(redis_server.url, enqueue_confirm="replicas:1")
+    app.store._redis._confirmation._known_replicas = sentinel.Replicas(live=1, replicating=0)
+    for _ in range(2):
+        with pytest.raises(NotConfirmed):
+            app.enqueue("work")
+    assert waits == [("WAIT", 1, 50), ("WAIT", 1, 1)]
 
 
 def test_failed_wait_is_followed_by_short_probes_until_one_succeeds(redis_server, app_on, monkeypatch):
