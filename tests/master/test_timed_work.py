@@ -102,6 +102,7 @@ def visits(site):
 def passes(site):
     for job_id in "ab":
         site.store.admit(Q, "w1", [Admission(active(site.store, job_id), (LimiterSpec("rate", 0, 1, DAY_MS),))])
+    site.client.hdel(site.key("meta"), "reviewed")
     return lambda: site.client.hexists(site.key("meta"), "reviewed")
 
 
