@@ -2,6 +2,7 @@
 
 import pytest
 
+from batchq.admin.overview import queue_health
 from batchq.dashboard.charts import line_chart
 from batchq.features.history import samples as history
 from batchq.features.history.samples import DAY, HOUR, QueueSample, QueueSampler, Work, combine, read_samples
@@ -62,3 +63,12 @@ def test_burst_pool_leaves_its_work_in_the_samples(rig):
 
 def test_single_step_is_drawn_as_a_bar():
     assert line_chart([None] * 99 + [1]).line == "M990.0,0.0 995.0,0.0 1000.0,0.0V100H990.0Z"
+
+
+def test_baseline_does_not_make_a_backlog_look_stuck(backend):
+    store = backend.open()
+    put(store, "waiting", queue="mail")
+    list(QueueSampler(store, lambda: {"mail": Work(completed=3)}).sample_all())
+    samples = read_samples(store, "mail", HOUR.slots)
+    assert [one.is_baseline for one in samples] == [True, False]
+    assert queue_health(store, "mail", samples, [], store.now_ms()).growth is None

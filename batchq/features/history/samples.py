@@ -29,6 +29,7 @@ HOUR, DAY = Ring(10_000, range(360)), Ring(300_000, range(360, 648))
 MAX_GAP = 6
 #: With more queues than this, those that are empty and unchanged are sampled only every IDLE_STEPS steps.
 MANY_QUEUES, IDLE_STEPS = 20, MAX_GAP - 1
+_BASELINE = b" baseline"
 
 
 class QueueSample(NamedTuple):
@@ -37,11 +38,17 @@ class QueueSample(NamedTuple):
     #: Retries and deaths.
     failed: int
     pending: int
+    #: It comes from `record_baseline`, so its time and its pending jobs were not measured.
+    is_baseline: bool = False
 
     @classmethod
     def of(cls, stats: QueueStats, at_ms: int) -> QueueSample:
         totals = stats.totals
         return cls(at_ms, totals["completed"], totals["retried"] + totals["dead"], stats.counts["pending"])
+
+    def encode(self) -> bytes:
+        numbers = b"%d %d %d %d" % (self.at_ms, self.completed, self.failed, self.pending)
+        return numbers + _BASELINE if self.is_baseline else numbers
 
     def rates_since(self, earlier: QueueSample) -> tuple[float, float] | None:
         """Return completions and failures per second, or None if the totals were reset."""
@@ -62,7 +69,8 @@ def read_samples(store: Store, queue: str, slots: range) -> list[QueueSample]:
     samples = []
     for stored in store.monitor().samples(queue, slots):
         with suppress(TypeError, ValueError):
-            samples.append(QueueSample(*map(int, stored.split()[:4])))
+            at_ms, completed, failed, pending = map(int, stored.split()[:4])
+            samples.append(QueueSample(at_ms, completed, failed, pending, stored.endswith(_BASELINE)))
     return sorted(samples)
 
 
@@ -71,7 +79,7 @@ def record(store: Store, *queues: str) -> dict[str, QueueSample]:
     levels = zip(queues, store.levels(queues), strict=True)
     samples = {queue: QueueSample(store.estimate_now_ms(queue), *numbers) for queue, numbers in levels}
     store.save_samples(
-        [(queue, (HOUR.slot(one.at_ms), DAY.slot(one.at_ms)), b"%d %d %d %d" % one) for queue, one in samples.items()]
+        [(queue, (HOUR.slot(one.at_ms), DAY.slot(one.at_ms)), one.encode()) for queue, one in samples.items()]
     )
     return samples
 
@@ -84,11 +92,11 @@ def record_baseline(store: Store, queue: str, sample: QueueSample, work: Work) -
     completed = max(0, sample.completed - work.completed)
     failed = max(0, sample.failed - work.failed)
     for ring in (HOUR, DAY):
-        baseline = QueueSample(sample.at_ms - ring.step_ms, completed, failed, sample.pending)
+        baseline = QueueSample(sample.at_ms - ring.step_ms, completed, failed, sample.pending, is_baseline=True)
         slot = ring.slot(baseline.at_ms)
         stored = read_samples(store, queue, range(slot, slot + 1))
         if not any(one.at_ms // ring.step_ms == baseline.at_ms // ring.step_ms for one in stored):
-            store.monitor().save_sample(queue, [slot], b"%d %d %d %d" % baseline)
+            store.monitor().save_sample(queue, [slot], baseline.encode())
 
 
 class QueueSampler:
