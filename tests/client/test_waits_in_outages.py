@@ -5,13 +5,16 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 
 from batchq import App, StoreUnavailable
+from batchq.cli import batches, workflows
 from batchq.client import polling
 from batchq.core.clock import ManualClock
 from batchq.errors import StoreDenied
 from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed
+from tests.support.outages import complete_all
 from tests.support.proxy import Proxy
 from tests.support.timeouts import retry_once
 
@@ -69,6 +72,27 @@ def test_wait_goes_on_after_an_outage(redis_server, prefix, tmp_path, monkeypatc
         monkeypatch.setattr(app.producer, "sleep", lambda seconds: None)
         assert asyncio.run(async_wait(600)) if is_async else wait(600)
         assert outages == [False, True, True]
+
+
+@pytest.mark.parametrize(("start", "module"), [(batch, batches), (workflow, workflows)], ids=["batch", "workflow"])
+def test_watch_goes_on_after_an_outage(redis_server, prefix, monkeypatch, start, module):
+    retry_once(monkeypatch)
+    with Proxy(redis_server.port) as proxy, App(redis_server.url, prefix=prefix, fallback=None) as app:
+        wait, _ = start(app, app.job(name="work")(lambda number: None), None)
+        pauses = []
+
+        def pause(seconds):
+            pauses.append(seconds)
+            proxy.refusing = len(pauses) == 1
+            proxy.cut_all()
+            complete_all(app.store, "default")
+            list(forward(app.store, "default"))
+
+        monkeypatch.setattr(module, "time", SimpleNamespace(sleep=pause))
+        arguments = [wait.__self__.id, "--watch", "--url", proxy.url, "--prefix", prefix]
+        done = CliRunner().invoke(getattr(module, start.__name__), arguments, catch_exceptions=False)
+        assert done.exit_code == 0
+        assert len(pauses) >= 2
 
 
 def seconds_until_error(timeout, *, is_up=lambda now: now == 0, error=StoreUnavailable, is_one_job=True):

@@ -101,13 +101,16 @@ def test_stalled_transfer_gets_one_timeout(store, proxy, monkeypatch, kind):
     assert max(timeouts, default=0) <= 0.05
 
 
-def test_connections_that_died_while_idle_fail_one_call(store, proxy):
+def test_connections_that_died_while_idle_fail_one_call(store, proxy, monkeypatch):
     pool = store._links._pool.get()
     links = [pool.take() for _ in range(4)]
     for one in links:
         one.ask([("PING",)])
     for one in links:
         pool.release(one)
+    # The call must be sent even if this process stalls.
+    now = time.monotonic()
+    monkeypatch.setattr(link, "monotonic", lambda: now)
     proxy.forget_all()
     proxy.refusing = True
     store._links.patience_s = 0.05
