@@ -115,7 +115,8 @@ class Burst(Sliced):
         if counts["active"] or (stats.dead_calls and self._app.has_dead_hooks):
             yield True
             return
-        if stats.paused or counts["pending"]:
+        # A sweep may not have promoted the due jobs yet.
+        if stats.paused or counts["pending"] or stats.due:
             yield not stats.paused
             return
         if stats.halted and stats.blocked and self._logged.allows(("halted", queue)):

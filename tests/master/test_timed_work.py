@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from math import ceil
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,9 +13,11 @@ from batchq.core.overrides import Override
 from batchq.features.workflows.tasks import WorkflowEvents
 from batchq.job import Completed
 from batchq.master import maintenance
+from batchq.master.burst import Burst
 from batchq.master.pool import Pool
 from batchq.master.tasks import Access
 from batchq.stores.redis.work import master_keys
+from batchq.system import scoreboard
 from tests.support.operations import DAY_MS, Q, active, is_notified, register_worker, take
 
 
@@ -160,6 +163,20 @@ def test_notified_work_does_not_wait_for_a_sweep(open_site, case):
     site.sweeper.on_notification([Q])
     site.run()
     assert is_done()
+
+
+def test_burst_does_not_end_before_a_sweep_has_promoted_the_due_jobs(open_site):
+    site = open_site(1)
+    delayed(site)
+    pool = Mock(unreaped=[], __iter__=lambda self: iter([Mock(slot=Mock(state=scoreboard.IDLE, claimed=0))]))
+    on_drained = Mock()
+    access = Access(site.store, [Q], int)
+    burst = Burst("ready", access, pool, [Q], Mock(), site.app.settings, site.sweeper, [], on_drained)
+    list(burst.slices())
+    assert not on_drained.called
+    site.store.acknowledge(Q, "w1", [Completed(claim) for claim in take(site.store)])
+    list(burst.slices())
+    assert on_drained.called
 
 
 def test_queue_is_due_only_if_its_job_is_within_the_given_time(open_site):
