@@ -8,6 +8,12 @@ from collections.abc import Sequence
 from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.workflows import FAN_OUT
+from batchq.features.workflows.fields import (
+    ADDED_BY,
+    NODE,
+    STATUS,
+    TEMPLATE,
+)
 from batchq.features.workflows.record import (
     NewStep,
     Shape,
@@ -43,9 +49,9 @@ class Addition:
                 template = template._replace(inputs=inputs)
             parents, dependants = ([base + one for one in ones] for ones in (after, self._dependants.get(index, ())))
             waiter = self._store_origin(record, index, base)
-            record.put(f"n{base + index}", StepNode(job, queue, parents, dependants, waiter, len(template.row)))
-            record.put(f"j{base + index}", template)
-            record.put(f"s{base + index}", Status("waiting", len(after), 0, allows_failure))
+            record.put(f"{NODE}{base + index}", StepNode(job, queue, parents, dependants, waiter, len(template.row)))
+            record.put(f"{TEMPLATE}{base + index}", template)
+            record.put(f"{STATUS}{base + index}", Status("waiting", len(after), 0, allows_failure))
         return range(start, start + len(chunk))
 
     def _size(self, index: int) -> int:
@@ -73,5 +79,5 @@ class FanOut(Addition):
 
     def _store_origin(self, record: WorkflowRecord, index: int, base: int) -> int | None:
         # An interrupted fan-out may have left this field, so it is always written.
-        record.put(f"a{base + index}", b"" if index in self.awaited else self.added_by)
+        record.put(f"{ADDED_BY}{base + index}", b"" if index in self.awaited else self.added_by)
         return self.added_by if index in self.awaited else None

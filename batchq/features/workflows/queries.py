@@ -18,6 +18,14 @@ from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.core.workflows import STEP_BATCH
 from batchq.features.workflows import driver, keys
+from batchq.features.workflows.fields import (
+    ADDED_BY,
+    NODE,
+    RESULT,
+    RETURNED,
+    STATUS,
+    TEMPLATE,
+)
 from batchq.features.workflows.graph import Graph
 from batchq.features.workflows.record import (
     MAX_DATA_BYTES,
@@ -135,9 +143,9 @@ def read_graph(store: Store, stats: WorkflowStats, state: str | None = None, sta
     for first in range(max(0, start), stats.total, MAX_JOBS):
         record = WorkflowRecord(store, stats.queue, stats.id, consistent=False)
         page = range(first, min(first + MAX_JOBS, stats.total))
-        record.load("s", page)
+        record.load([STATUS], page)
         chosen = [index for index in page if record.version and state in (None, record.status(index).state)]
-        record.load("na", chosen)
+        record.load([NODE, ADDED_BY], chosen)
         if not record.version:
             return
         for index in chosen:
@@ -157,10 +165,10 @@ def sample_steps(store: Store, stats: WorkflowStats) -> list[Job]:
 def step_jobs(store: Store, stats: WorkflowStats, steps: Sequence[StepInfo]) -> Iterator[Job]:
     """Rebuild the steps' jobs from the workflow's record, which keeps arguments and results after a job is deleted."""
     record = WorkflowRecord(store, stats.queue, stats.id, consistent=False)
-    record.load("jrf", [step.index for step in steps])
+    record.load([TEMPLATE, RESULT, RETURNED], [step.index for step in steps])
     for step in steps:
         row, inputs = None, []
-        if record.raw(f"j{step.index}"):
+        if record.raw(f"{TEMPLATE}{step.index}"):
             template = record.template(step.index)
             row, inputs = template.row.encode(), template.inputs
         fields = summarize(row).fields
@@ -168,9 +176,9 @@ def step_jobs(store: Store, stats: WorkflowStats, steps: Sequence[StepInfo]) -> 
         for key, shape in inputs:
             fields["args" if isinstance(key, int) else "kwargs"][key] = map_shape(shape, "<result of step {}>".format)
         state = State.COMPLETED if step.state == "completed" else State.PENDING
-        result = orjson.loads(record.raw(f"r{step.index}") or b"null")
-        if record.raw(f"f{step.index}")[:1] not in (b"", b'"'):
-            result = map_shape(orjson.loads(record.raw(f"f{step.index}")), "<result of step {}>".format)
+        result = orjson.loads(record.raw(f"{RESULT}{step.index}") or b"null")
+        if record.raw(f"{RETURNED}{step.index}")[:1] not in (b"", b'"'):
+            result = map_shape(orjson.loads(record.raw(f"{RETURNED}{step.index}")), "<result of step {}>".format)
         yield Job(step.id, step.queue, state=state, attempts=0, priority=0, enqueued_ms=0, result=result, **fields)
 
 

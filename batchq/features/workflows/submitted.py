@@ -14,7 +14,13 @@ from batchq.core.attempt import NO_RESULT
 from batchq.core.durations import Duration
 from batchq.core.masking import mask_text
 from batchq.core.payload import TYPED_RESULT
+from batchq.core.workflows import HEADER
 from batchq.errors import BatchqError, ConfigError
+from batchq.features.workflows.fields import (
+    RESULT,
+    RETURNED,
+    STATUS,
+)
 from batchq.features.workflows.queries import (
     StepInfo,
     WorkflowStats,
@@ -91,7 +97,7 @@ class Submitted:
     def poll_result(self, index: int, handler: str, refreshed: WorkflowStats | None = None) -> list[Any]:
         store, registry = self.producer.store, self.producer.registry
         record = WorkflowRecord(store, self.queue, self.id)
-        record.load("srf", [index], "h")
+        record.load([STATUS, RESULT, RETURNED], [index], HEADER)
         if (header := record.header()) is None:
             raise self._gone()
         self._check_started(header.state)
@@ -104,7 +110,7 @@ class Submitted:
             if refreshed is not None:
                 raise self._failure(refreshed, index if state == "failed" else 0)
             return self.poll_result(index, handler, refresh_workflow(store, self.stats()))
-        if not (stored := record.raw(f"r{index}")):
+        if not (stored := record.raw(f"{RESULT}{index}")):
             return [NO_RESULT]
         if _returned_steps(record, index):
             stored = stored.removeprefix(TYPED_RESULT)
@@ -127,4 +133,4 @@ class Submitted:
 
 def _returned_steps(record: WorkflowRecord, index: int) -> bool:
     """If so, the handler's return annotation describes the steps, not their results."""
-    return record.raw(f"f{index}")[:1] not in (b"", b'"')
+    return record.raw(f"{RETURNED}{index}")[:1] not in (b"", b'"')
