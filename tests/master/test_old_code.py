@@ -2,15 +2,17 @@
 
 import os
 import signal
+import sys
 import threading
 from types import SimpleNamespace
 from zlib import crc32
 
 import pytest
 
+from batchq import App
 from batchq.master import old_code
 from batchq.master.old_code import SourceWatch, warn_of_other_pools
-from batchq.master.source_files import SourceFile
+from batchq.master.source_files import SourceFile, read_source_code
 from batchq.master.tasks import Access
 from tests.support.rig import kill
 from tests.support.waiting import DEADLINE_S
@@ -53,6 +55,20 @@ def test_file_that_hangs_blocks_one_thread_and_not_the_master(tmp_path):
     path.write_text("")
     assert len(threads) == 1
     threads[0].join(DEADLINE_S)
+
+
+@pytest.mark.parametrize(("handler_module", "is_included"), [("tasks", False), ("__main__", True)])
+def test_script_that_only_starts_the_pool_is_not_the_apps_code(tmp_path, monkeypatch, handler_module, is_included):
+    def greet(): ...
+
+    greet.__module__ = handler_module
+    app = App()
+    app.job(name="greet")(greet)
+    script = tmp_path / "manage.py"
+    script.touch()
+    monkeypatch.setitem(sys.modules, "__mp_main__", SimpleNamespace(__file__=str(script)))
+    paths = [file.path for file in read_source_code(app.registry).files]
+    assert (str(script) in paths) is is_included
 
 
 def test_edit_is_reported_by_the_running_pool_and_by_a_new_one(rig):
