@@ -116,6 +116,12 @@ def test_stop_without_a_master_fails(run):
     run("stop").ended(1, "no master is running")
 
 
+@pytest.mark.parametrize("command", ["reload", "stop"])
+def test_missing_master_in_a_django_project_suggests_manage_py(run, here, command):
+    (here / "manage.py").touch()
+    run(command).ended(1, "`python manage.py batchq`")
+
+
 def test_check_prints_the_url_that_status_prints(run, any_url):
     check, status = (run(command, "--json", "--url", any_url).ended(0).out for command in ("check", "status"))
     assert json.loads(check)["store"]["url"] == json.loads(status)["store"]["url"]
