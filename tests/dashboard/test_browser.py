@@ -181,6 +181,8 @@ def test_demo_fills_every_page_at_phone_width(page, tmp_path):
                 assert page.evaluate("document.documentElement.scrollWidth") <= 360, name
             # Only the master's samples can produce a chart.
             page.wait_for_selector("svg[data-values]")
+            page.set_viewport_size({"width": 1024, "height": 768})
+            assert page.evaluate("document.querySelector('table').getBoundingClientRect().right") <= 1024
             page.goto("about:blank")
         finally:
             demo.terminate()
