@@ -11,24 +11,33 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
 
-from batchq.core.store import Store
-from batchq.errors import InternalError, QueueUnavailable, StoreDenied, StoreError, StoreUnavailable
+from batchq.core.store import Store, is_outage
+from batchq.errors import InternalError, StoreDenied, StoreError
 from batchq.job import QueueStats
 
 
 class Ring(NamedTuple):
+    """A ring buffer with one sample for each step of time. A new step overwrites the oldest."""
+
     step_ms: int
     slots: range
 
+    def step(self, at_ms: int) -> int:
+        return at_ms // self.step_ms
+
     def slot(self, at_ms: int) -> int:
-        return self.slots[at_ms // self.step_ms % len(self.slots)]
+        return self.slots[self.step(at_ms) % len(self.slots)]
 
 
-HOUR, DAY = Ring(10_000, range(360)), Ring(300_000, range(360, 648))
+HOUR = Ring(step_ms=10_000, slots=range(360))
+DAY = Ring(step_ms=300_000, slots=range(360, 648))
 #: A chart has a gap where samples are more than this many steps apart.
 MAX_GAP = 6
 #: With more queues than this, those that are empty and unchanged are sampled only every IDLE_STEPS steps.
-MANY_QUEUES, IDLE_STEPS = 20, MAX_GAP - 1
+MANY_QUEUES = 20
+IDLE_STEPS = MAX_GAP - 1
+#: The number of queues that are sampled together.
+_GROUP_SIZE = 20
 _BASELINE = b" baseline"
 
 
@@ -53,8 +62,17 @@ class QueueSample(NamedTuple):
     def rates_since(self, earlier: QueueSample) -> tuple[float, float] | None:
         """Return completions and failures per second, or None if the totals were reset."""
         seconds = (self.at_ms - earlier.at_ms) / 1000
-        completed, failed = self.completed - earlier.completed, self.failed - earlier.failed
-        return (completed / seconds, failed / seconds) if seconds > 0 and min(completed, failed) >= 0 else None
+        completed = self.completed - earlier.completed
+        failed = self.failed - earlier.failed
+        if seconds <= 0 or completed < 0 or failed < 0:
+            return None
+        return completed / seconds, failed / seconds
+
+    def is_idle_since(self, earlier: QueueSample) -> bool:
+        """Return whether the queue was empty both times, and no attempt ended in between."""
+        if self.pending or earlier.pending:
+            return False
+        return self.completed == earlier.completed and self.failed == earlier.failed
 
 
 class Work(NamedTuple):
@@ -76,11 +94,14 @@ def read_samples(store: Store, queue: str, slots: range) -> list[QueueSample]:
 
 def record(store: Store, *queues: str) -> dict[str, QueueSample]:
     """Sample queues. A sample replaces any that another master has taken in this step."""
-    levels = zip(queues, store.levels(queues), strict=True)
-    samples = {queue: QueueSample(store.estimate_now_ms(queue), *numbers) for queue, numbers in levels}
-    store.save_samples(
-        [(queue, (HOUR.slot(one.at_ms), DAY.slot(one.at_ms)), one.encode()) for queue, one in samples.items()]
-    )
+    samples = {}
+    writes = []
+    for queue, levels in zip(queues, store.levels(queues), strict=True):
+        now_ms = store.estimate_now_ms(queue)
+        samples[queue] = QueueSample(now_ms, levels.completed, levels.failed, levels.pending)
+        slots = (HOUR.slot(now_ms), DAY.slot(now_ms))
+        writes.append((queue, slots, samples[queue].encode()))
+    store.save_samples(writes)
     return samples
 
 
@@ -95,7 +116,9 @@ def record_baseline(store: Store, queue: str, sample: QueueSample, work: Work) -
         baseline = QueueSample(sample.at_ms - ring.step_ms, completed, failed, sample.pending, is_baseline=True)
         slot = ring.slot(baseline.at_ms)
         stored = read_samples(store, queue, range(slot, slot + 1))
-        if not any(one.at_ms // ring.step_ms == baseline.at_ms // ring.step_ms for one in stored):
+        # The slot may still hold a sample from an earlier turn of the ring.
+        stored_steps = {ring.step(one.at_ms) for one in stored}
+        if ring.step(baseline.at_ms) not in stored_steps:
             store.monitor().save_sample(queue, [slot], baseline.encode())
 
 
@@ -112,12 +135,16 @@ class QueueSampler:
         self._idle: set[str] = set()
 
     def sample_all(self, active: Container[str] = ()) -> Iterator[None]:
-        """Take one step's samples, and yield after each. The `active` queues are never skipped."""
+        """Take one step's samples, and yield between groups of queues. The `active` queues are never skipped."""
         self._step += 1
-        queues, due = self._store.queues(), []
-        for number, queue in enumerate(queues):
-            is_idle = len(queues) > MANY_QUEUES and queue in self._idle and queue not in active
-            if not is_idle or (self._step + number) % IDLE_STEPS == 0:
+        queues = self._store.queues()
+        has_many_queues = len(queues) > MANY_QUEUES
+        due = []
+        for position, queue in enumerate(queues):
+            may_skip = has_many_queues and queue in self._idle and queue not in active
+            # Idle queues take turns, so that every step costs about the same.
+            has_turn = (self._step + position) % IDLE_STEPS == 0
+            if has_turn or not may_skip:
                 due.append(queue)
         yield from self._sample_in_groups(due, self._read_work())
 
@@ -128,31 +155,42 @@ class QueueSampler:
         yield from self._sample_in_groups(due, work)
 
     def _sample_in_groups(self, queues: Sequence[str], work: Mapping[str, Work]) -> Iterator[None]:
-        for start in range(0, len(queues), MANY_QUEUES):
-            yield from self._sample(work, *queues[start : start + MANY_QUEUES])
+        for start in range(0, len(queues), _GROUP_SIZE):
+            yield from self._sample_group(queues[start : start + _GROUP_SIZE], work)
 
-    def _sample(self, work: Mapping[str, Work], *queues: str) -> Iterator[None]:
+    def _sample_group(self, queues: Sequence[str], work: Mapping[str, Work]) -> Iterator[None]:
+        """Skip a queue that fails, because it may be another pool's. Only an outage of the whole store is raised."""
         try:
             samples = record(self._store, *queues)
-            for queue in samples.keys() & work.keys():
-                if queue not in self._sampled_work:
-                    record_baseline(self._store, queue, samples[queue], work[queue])
-                    yield
-                self._sampled_work[queue] = work[queue]
+            yield from self._track_work(samples, work)
         except (StoreError, InternalError) as error:
-            # Another pool's queue must not disturb this pool.
-            if isinstance(error, StoreUnavailable) and not isinstance(error, StoreDenied | QueueUnavailable):
+            if is_outage(error) and not isinstance(error, StoreDenied):
                 raise
-            samples = {}
+            yield
+            if len(queues) > 1:
+                # One queue fails its whole group, so try each alone.
+                for queue in queues:
+                    yield from self._sample_group([queue], work)
+        else:
+            self._track_idle_queues(samples)
+            yield
+
+    def _track_work(self, samples: Mapping[str, QueueSample], work: Mapping[str, Work]) -> Iterator[None]:
+        """Remember the work that the samples include, and record a baseline for the pool's first work on a queue."""
+        for queue in samples.keys() & work.keys():
+            if queue not in self._sampled_work:
+                record_baseline(self._store, queue, samples[queue], work[queue])
+                yield
+            self._sampled_work[queue] = work[queue]
+
+    def _track_idle_queues(self, samples: Mapping[str, QueueSample]) -> None:
         for queue, sample in samples.items():
-            if not sample.pending and sample[1:] == self._last.get(queue, sample)[1:]:
+            previous = self._last.get(queue, sample)
+            if sample.is_idle_since(previous):
                 self._idle.add(queue)
             else:
                 self._idle.discard(queue)
             self._last[queue] = sample
-        yield
-        for queue in queues if not samples and len(queues) > 1 else ():
-            yield from self._sample(work, queue)
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,17 +207,27 @@ class Series:
 def combine(
     queues: Iterable[list[QueueSample]], step_ms: int, steps: int, now_ms: int, *, has_master: bool = True
 ) -> Series:
+    """Sum the samples of all queues over the latest `steps` steps."""
     # While a master runs, the current step is left out, because only some queues may have been sampled in it.
     end_ms = now_ms - HOUR.step_ms if has_master else now_ms
-    first = end_ms // step_ms - steps + 1
-    series = Series(first * step_ms, step_ms, [None] * steps, [None] * steps, [None] * steps)
+    first_step = end_ms // step_ms - steps + 1
+    series = Series(first_step * step_ms, step_ms, [None] * steps, [None] * steps, [None] * steps)
     for samples in queues:
         for before, after in pairwise(samples):
-            start, end = before.at_ms // step_ms - first, after.at_ms // step_ms - first
-            if end - start > MAX_GAP or (rates := after.rates_since(before)) is None:
+            before_index = before.at_ms // step_ms - first_step
+            after_index = after.at_ms // step_ms - first_step
+            rates = after.rates_since(before)
+            if rates is None or after_index - before_index > MAX_GAP:
                 continue
-            for index in range(max(0, start + 1), min(steps, end + 1)):
-                series.throughput[index] = (series.throughput[index] or 0) + rates[0]
-                series.failures[index] = (series.failures[index] or 0) + rates[1]
-                series.backlog[index] = (series.backlog[index] or 0) + after.pending
+            completed_per_s, failed_per_s = rates
+            # The later sample also fills any missed steps before it, as far as they are on the chart.
+            indexes = range(max(0, before_index + 1), min(steps, after_index + 1))
+            _add(series.throughput, indexes, completed_per_s)
+            _add(series.failures, indexes, failed_per_s)
+            _add(series.backlog, indexes, after.pending)
     return series
+
+
+def _add(values: list[float | None], indexes: range, amount: float) -> None:
+    for index in indexes:
+        values[index] = (values[index] or 0) + amount
