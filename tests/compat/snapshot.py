@@ -129,6 +129,8 @@ def move_timestamps(text):
     shift_ms -= shift_ms % STEP_MS
 
     def move(match):
+        if match["fraction"]:
+            return match[0]
         for scale in SCALES:
             if abs(int(match[0]) // scale - saved_ms) < WINDOW_MS:
                 return str(int(match[0]) + shift_ms * scale)
@@ -137,7 +139,8 @@ def move_timestamps(text):
     # The name of an inbox file in `work/` starts with the time at which it was picked up, in hexadecimal.
     text = re.sub(r"(?<=inbox/work/)[0-9a-f]{12}", lambda match: f"{int(match[0], 16) + shift_ms:012x}", text)
     # The digits of an escaped control character are not part of a number that follows it.
-    return re.sub(r"(?<!\\u000)[1-9]\d{12,}", move, text)
+    # A float such as 0.7380000000000001 is matched whole, because its decimals can look like a timestamp.
+    return re.sub(r'(?P<fraction>": \d{1,9}\.\d+)|(?<!\\u000)[1-9]\d{12,}', move, text)
 
 
 def restore(name, deployment, client=None, *, keep_times=False, part="expected"):
