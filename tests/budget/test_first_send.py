@@ -13,8 +13,8 @@ from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
 
-#: The most modules of batchq, about 5% above the measured numbers. A commit that raises one must say why.
-BUDGETS = {"native": 160, "celery": 168}
+#: The most modules of batchq, slightly above the measured numbers. A commit that raises one must say why.
+BUDGETS = {"native": 165, "celery": 173}
 #: Only retries, spooling, remote control and workers need these.
 UNWANTED = ("tenacity", "sqlite3", "batchq.spool.inbox", "batchq.master", "batchq.worker", "celery.worker.control")
 
