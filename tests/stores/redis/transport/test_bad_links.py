@@ -45,7 +45,7 @@ def slow_clock(monkeypatch):
 
         return send_rest(self, rest, advance)
 
-    monkeypatch.setattr(connection, "_SLOW_S", 0)
+    monkeypatch.setattr(connection, "SLOW_S", 0)
     monkeypatch.setattr(connection.Connection, "_send_rest", send_slowly)
     for module in (connect, connection, first_try, link):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + sum(waits))
@@ -99,6 +99,38 @@ def test_stalled_transfer_gets_one_timeout(store, proxy, monkeypatch, kind):
     with pytest.raises(StoreUnavailable):
         SENDS[kind][1](store)
     assert max(timeouts, default=0) <= 0.05
+
+
+@pytest.fixture
+def slow_replies(store, monkeypatch):
+    """On the transport's clock, each reply takes 0.25 s."""
+    waits, read = [], link._read
+    monkeypatch.setattr(link, "_read", lambda one: (waits.append(0.25), read(one))[1])
+    monkeypatch.setattr(connection.Connection, "set_timeout", lambda self, seconds: None)
+    now = time.monotonic()
+    for module in (connect, link):
+        monkeypatch.setattr(module, "monotonic", lambda: now + sum(waits))
+    monkeypatch.setattr(connect, "SINGLE_ATTEMPT_S", 2.0)
+    return waits
+
+
+def download(store, count, size):
+    command = ("EVAL", "return {1, {string.rep('x', ARGV[1])}}", 0, size)
+    return store._links.run(lambda one, again: one.ask([command] * count))
+
+
+def test_master_finishes_a_slow_download_and_can_renew_its_leases(store, slow_replies):
+    renewals = []
+    store.set_outage_policy(OutagePolicy(retry=False, before_call=lambda: renewals.append(len(slow_replies))))
+    assert download(store, 32, 30_000) == [[1, [b"x" * 30_000]]] * 32
+    assert renewals == list(range(32))
+
+
+def test_small_replies_of_a_slow_server_keep_the_deadline(store, slow_replies):
+    store.set_outage_policy(OutagePolicy(retry=False))
+    with pytest.raises(StoreUnavailable):
+        download(store, 32, 10)
+    assert sum(slow_replies) <= 2.25
 
 
 def test_connections_that_died_while_idle_fail_one_call(store, proxy, monkeypatch):
