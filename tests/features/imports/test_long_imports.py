@@ -148,3 +148,10 @@ def test_late_file_that_only_lacks_its_dead_row_needs_a_choice(spool, set_day, d
     spool.store.promote("default")
     load(spool, tidied, *flags).ended(code, *(["--only-changed", "--restart"] if code else []))
     assert work(spool) == rows
+
+
+def test_refusal_of_a_late_sorted_file_does_not_say_that_rows_are_missing(spool, set_day):
+    load(spool, "id,qty,state\n1,1,ok\n0,1,ok\n2,1,bad\n")
+    work(spool)
+    set_day(8)
+    load(spool, "id,qty,state\n0,1,ok\n1,1,ok\n2,1,bad\n").ended(2, "no new or changed rows", "--restart")
