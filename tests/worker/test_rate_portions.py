@@ -9,6 +9,7 @@ from batchq import App
 from batchq.core.clock import ManualClock
 from batchq.stores.memory import MemoryStore
 from batchq.system.scoreboard import Scoreboard
+from batchq.worker.prefetch import Prefetch
 from batchq.worker.sync import Worker
 from tests.guarantees.simulation.clock import manual_time
 from tests.support.pools import on_redis
@@ -129,3 +130,12 @@ def test_keys_share_admissions_and_keep_their_order_when_a_job_misses_its_permit
     assert rig.stats().totals["released"] > 0
     assert not pool.lines("rate_late")
     assert (rig.folder / "admissions").stat().st_size / len(jobs) <= 0.4
+
+
+def test_jobs_that_are_admitted_one_by_one_are_not_prefetched_beyond_their_time(monkeypatch):
+    """A prefetch that overruns is released, and other workers may meanwhile have started later jobs of its keys."""
+    released = []
+    monkeypatch.setattr(Prefetch, "released", lambda prefetch, jobs: released.append(jobs))
+    run_times_ms = [0.1 + number / 10_000 for number in range(200)]
+    run_jobs(monkeypatch, run_times_ms, round_trip_ms=20, rate="10/s", key=str)
+    assert sum(released) <= 10

@@ -89,7 +89,7 @@ def test_file_is_not_sent_before_the_previous_one_is_stored(store, spool, step, 
     spool_steps(spool, step, range(3))
     write_each, refusals = store._redis.write_each, [StoreFull("out of memory")]
 
-    def refuse_first_enqueue(commands):
+    def refuse_first_enqueue(commands, *, accepted):
         return [refusals.pop(), *write_each(commands[1:])] if refusals else write_each(commands)
 
     monkeypatch.setattr(store, "_announcement", lambda queue: None)
