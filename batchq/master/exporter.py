@@ -72,7 +72,8 @@ class MetricsServer(LoopServer):
     def on_slow_reply(self) -> None:
         why = (
             f"A scrape was given up, because reading the queues took more than {CLIENT_S:g} s. "
-            "`batchq metrics --port` reads several queues at once, and its -q limits them."
+            "Unlike a pool, `batchq metrics --port` reads several queues at once. "
+            "If that is too slow, give it fewer queues with -q."
         )
         if self._warnings.allows(why):
             log.event("warning", "metrics_failed", why=why)
