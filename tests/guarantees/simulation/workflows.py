@@ -198,6 +198,9 @@ class Workflows(Part):
     def has_work(self):
         if self.world.part(Pool).has_work():
             return False
+        if any(flow.handle is None for flow in self._flows):
+            # A producer does not try Redis again at once after an outage, so a submission can fail during the recovery.
+            return True
         return any((stats := self._stats(flow)) and stats.state == "running" for flow in self._flows)
 
     def check_end(self):
