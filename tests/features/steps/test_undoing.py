@@ -239,7 +239,7 @@ app.job(name="plain", max_attempts=1)(crash)
 
 
 @on_spool
-@pytest.mark.parametrize("flags", [(), pytest.param(("-c", "2"), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("flags", [(), pytest.param(("-c", "2", "--threads"), marks=pytest.mark.slow)])
 def test_durable_job_that_dies_of_a_timeout_or_a_kill_warns_once(rig, flags):
     rig.app(ENDS_WITHOUT_UNDOING)
     pool = rig.start(*flags)
