@@ -19,7 +19,7 @@ from tests.compat.deployment import has_commit
 from tests.stores.fallback.backlog import fill
 from tests.stores.redis.keys import pending
 from tests.support.startup import python_path
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 FILES = int(os.environ.get("BATCHQ__TEST_FILES", "200000"))
 #: The cost per file of 0.2.0 grows with the number of files, so this size favors it.
@@ -82,6 +82,10 @@ class Outage:
                 yield psutil.Process(process.pid)
             finally:
                 process.terminate()
+                try:
+                    process.wait(DEADLINE_S)
+                finally:
+                    process.kill()
 
     def watch(self, master, meanwhile=lambda: None):
         """Return the master's CPU microseconds per file, and the growth of its memory in MB."""
@@ -91,9 +95,10 @@ class Outage:
         while (progress := self.progress())[0] < self.files:
             assert master.status() != psutil.STATUS_ZOMBIE
             memory.append(master.memory_info().rss)
-            meanwhile()
             time.sleep(0.05)
             until(lambda: self.progress() != progress, "more files are forwarded")
+            # This comes after the wait, so that its own enqueues do not count as progress.
+            meanwhile()
         return (sum(master.cpu_times()[:2]) - began) / (self.files - first) * 1e6, (max(memory) - memory[0]) / 1e6
 
 
@@ -125,7 +130,7 @@ class Calls:
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.timeout(1800)  # It fails sooner if the pool stops making progress.
+@pytest.mark.timeout(0)  # Its total time depends on the machine. It fails if the pool stops making progress.
 def test_pool_forwards_a_large_spool(redis_server, prefix, tmp_path):
     if not has_commit(BASELINE):
         pytest.skip("needs git and the history of the releases")
