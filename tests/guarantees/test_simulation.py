@@ -69,7 +69,7 @@ def test_promises_hold_for_a_few_seeds(seed, tmp_path):
 
 @pytest.mark.slow_variants("spool")
 @pytest.mark.gate
-@pytest.mark.timeout(0 if ASKED_SEEDS else 600)
+@pytest.mark.timeout(0)  # A timeout inside a handler would fail that job, and look like a broken promise.
 @pytest.mark.parametrize("kind", [*DEFAULT_SEEDS, *flavours()])
 def test_promises_hold(kind, tmp_path, own_servers):
     first, _, last = (ASKED_SEEDS or DEFAULT_SEEDS.get(kind, REDIS_SEEDS)).partition("-")
