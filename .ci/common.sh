@@ -26,7 +26,7 @@ EVERYTHING='.[test,test-apps,dev,docs]'
 micromamba create -y -q -p "$scratch/python" -c conda-forge python==3.11.17 || exit
 PATH=$scratch/python/bin:$PATH
 
-# Each test has a time limit. This one also ends a pytest that hangs outside a test.
+# Nearly every test has a time limit. This one also ends a pytest that hangs in the others, or outside a test.
 LIMITED='timeout --foreground --verbose --kill-after 1m 90m'
 # Variables that a developer's shell may have. Nothing listens on port 1.
 DEVELOPERS_SHELL='BATCHQ_URL=redis://127.0.0.1:1/0 BATCHQ_APP=missing:app BATCHQ_MAX_PENDING=1'
