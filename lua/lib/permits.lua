@@ -6,6 +6,8 @@
 --
 -- The record of an admitted or waiting job whose probes use attempts ends with a line COUNTED or LAST_ATTEMPT.
 -- After a failure that used no attempt, a job stays admitted to nothing, with the one line FAILED .. <the circuit>.
+-- A job that waited and no longer has limits is admitted to nothing, with the one line WAITED. A released job needs a
+-- record to return in front of the woken ones, so this record stays until the job has another outcome.
 -- A waiting job is also in the sorted set `waiters`, in lexical order, as '<line>\0<position>\0<token>\0<id>'.
 local permits = {}
 
@@ -13,6 +15,7 @@ local permits = {}
 permits.RECHECK_MS = 300000
 -- No limiter can have these names. An older release takes one in an admitted job's record for an idle limiter.
 permits.COUNTED, permits.LAST_ATTEMPT, permits.FAILED = '\1counted', '\1last', '\1failed '
+permits.WAITED = '\1waited'
 
 -- The positions of resumed jobs are below this, and those of other jobs above.
 local RESUMED_END = 2 ^ 37

@@ -18,6 +18,9 @@ ADMITTED, WAITING, WOKEN = "a", "w", "c"
 COUNTED, LAST_ATTEMPT = "\1counted", "\1last"
 #: After a failure that used no attempt, a job stays admitted to nothing. It has this mark, and the circuit's name.
 FAILED = "\1failed "
+#: A job that waited and no longer has limits is admitted to nothing, with this mark. A released job needs a record to
+#: return in front of the woken ones, so this record stays until the job has another outcome.
+WAITED = "\1waited"
 #: A resumed job takes the position of one that began to wait this much earlier.
 RESUMED_LEAD_US = 10**15
 

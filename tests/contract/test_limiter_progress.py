@@ -48,6 +48,55 @@ def test_woken_jobs_keep_their_order_across_keys_and_through_a_release(store, gr
     assert ids(take(store, want=9)) == ["y2", "z2", "x2", "backlog"]
 
 
+def start_after_limit_is_removed(store, group=""):
+    """Make b, c and d wait for a lock, and admit b without it. That wakes the other two."""
+    put(store, *(in_group(job_id, group) for job_id in "abcd"))
+    acknowledge(store, Completed(*claim_and_admit(store, LOCK)))
+    [claim] = claim_and_admit(store)
+    return claim
+
+
+@pytest.mark.parametrize("group", ["", "red"])
+def test_job_whose_last_limit_was_removed_keeps_its_place_through_releases(store, group):
+    claim = start_after_limit_is_removed(store, group)
+    for asks_again in (True, False, True):
+        acknowledge(store, Released(claim))
+        [claim] = take(store)
+        assert claim.id == "b"
+        if asks_again:
+            assert store.admit(Q, "w1", [Admission(claim, ())]) == [ResultCode.OK]
+
+
+def test_released_job_obeys_a_limit_that_was_removed_and_restored(store):
+    acknowledge(store, Released(start_after_limit_is_removed(store)))
+    assert len(claim_and_admit(store, LOCK)) == 1
+
+
+@pytest.mark.parametrize("ending", ["completed", "failed", "cancelled"])
+def test_job_whose_last_limit_was_removed_leaves_no_record(backend, store, clock, ending):
+    claim = start_after_limit_is_removed(store)
+    for other in claim_and_admit(store):
+        acknowledge(store, Completed(other))
+    if ending == "cancelled":
+        acknowledge(store, Released(claim))
+        store.cancel(Q, ["b"])
+    else:
+        acknowledge(store, Completed(claim) if ending == "completed" else failed(claim))
+    sweep_after(store, clock, WOKEN_MS + 1)
+    assert backend.limiter_entries(store, Q) == 0
+
+
+def test_job_that_never_waited_stays_behind_woken_jobs_through_releases(store):
+    put(store, *"ab")
+    [running] = claim_and_admit(store, LOCK)
+    put(store, "plain")
+    acknowledge(store, Released(*claim_and_admit(store)))
+    [plain] = claim_and_admit(store)
+    acknowledge(store, Completed(running))
+    acknowledge(store, Released(plain))
+    assert ids(take(store, want=2)) == ["b", "plain"]
+
+
 def test_job_that_an_older_release_has_put_behind_the_backlog_moves_ahead(backend, store, clock):
     put(store, *"abc")
     acknowledge(store, Completed(*claim_and_admit(store, LOCK)))
