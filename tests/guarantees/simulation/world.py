@@ -263,6 +263,9 @@ class World:
     def run(self):
         with self.exits:
             self.exits.enter_context(manual_time(self.backend._clock, self._sleep))
+            # Other parts call the producer on its own thread while it sleeps and holds a link. They would wait forever
+            # for a pool that is capped at one link, because the manual clock does not advance meanwhile.
+            self.patch.setattr("batchq.stores.redis.transport.pool.CAPPED_S", 0)
             self._set_up()
             for _ in range(STEPS):
                 self._step(self.parts)
