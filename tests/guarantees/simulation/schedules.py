@@ -42,19 +42,19 @@ class Schedules(Part):
     def save(self):
         world, name, queue = self.world, self.rng.choice(NAMES), self.rng.choice(QUEUES)
         self._version += 1
-        every_ms, call = self.rng.choice((1000, 2000, 5000)), world.producer.call("tick").options(queue=queue)
+        every_ms, call = self.rng.choice((1000, 2000, 5000)), world.other_client.call("tick").options(queue=queue)
         event = "schedule saved" if self._queues.get(name, queue) == queue else "schedule moved"
         self._queues[name] = queue
 
         def save():
-            world.producer.save_schedule(call, name=name, every=every_ms / 1000, args=[name, self._version])
+            world.other_client.save_schedule(call, name=name, every=every_ms / 1000, args=[name, self._version])
 
         self._change(event, name, {self._version: every_ms}, save)
 
     def delete(self):
         name = self.rng.choice(NAMES)
         self._queues.pop(name, None)
-        self._change("schedule deleted", name, {None: 0}, lambda: self.world.producer.delete_schedule(name))
+        self._change("schedule deleted", name, {None: 0}, lambda: self.world.other_client.delete_schedule(name))
 
     def _change(self, event, name, version, call):
         world, known = self.world, self._known[name]

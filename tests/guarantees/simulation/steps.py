@@ -231,7 +231,7 @@ class Steps(Part):
     def signal(self):
         kinds = (lambda call, _: True, lambda call, _: call.is_running, lambda call, _: call.runs and not call.ended)
         if call := self._some_call(self.rng.choice(kinds)):
-            sender = self.rng.choice((self.world.producer, self.world.operator))
+            sender = self.rng.choice((self.world.other_client, self.world.operator))
             self._send(sender, call, self.rng.choice(NAMES), has_key=self.world.chance(0.5))
 
     def _send(self, sender, call, name, *, has_key):

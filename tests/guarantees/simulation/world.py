@@ -263,9 +263,6 @@ class World:
     def run(self):
         with self.exits:
             self.exits.enter_context(manual_time(self.backend._clock, self._sleep))
-            # Other parts call the producer on its own thread while it sleeps and holds a link. They would wait forever
-            # for a pool that is capped at one link, because the manual clock does not advance meanwhile.
-            self.patch.setattr("batchq.stores.redis.transport.pool.CAPPED_S", 0)
             self._set_up()
             for _ in range(STEPS):
                 self._step(self.parts)
@@ -285,6 +282,9 @@ class World:
             self.log("handler", f"h{number} { {name: 'f' if callable(one) else one for name, one in options.items()} }")
         self.queues = sorted({handler.queue for handler in self.handlers})
         self.producer = self.open_app()
+        #: For the parts that act while the producer sleeps. They run on its thread, so they would wait forever for
+        #: a connection that it holds.
+        self.other_client = self.open_app()
         self.tell("start")
         # Each seed leaves out some actions and favors others, which reaches states that an even mix does not.
         self._weights = {}
