@@ -7,6 +7,7 @@ BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
 import logging
 import os
 import shutil
+import signal
 from collections import Counter
 
 import pytest
@@ -23,6 +24,10 @@ ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
 #: These ranges reach the rare events early, which keeps the test short.
 DEFAULT_SEEDS = {"memory": "39-53", "spool": "30-31"}
 REDIS_SEEDS = "26-30"
+#: The number of seeds varies, so the time limit applies to each of them.
+SEED_TIMEOUT_S = 300
+
+pytestmark = pytest.mark.timeout(SEED_TIMEOUT_S, method="signal")
 
 
 @pytest.fixture
@@ -40,12 +45,16 @@ def quiet_log(caplog):
 
 def simulate(kind, seed, folder, servers):
     """Run one seed, and return the events that happened. Print its trace if it fails."""
+    signal.setitimer(signal.ITIMER_REAL, SEED_TIMEOUT_S)  # Restart the timer of pytest-timeout.
     backend = Backend(kind, folder, "simulation", servers)
     world = World(backend, folder / "fallback", seed, PARTS)
     try:
         world.run()
+        # A timeout inside a handler only fails that job, which would look like a broken promise.
+        seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
+        assert seconds_left > 0, f"The run took more than {SEED_TIMEOUT_S} seconds."
         assert not world.broken, "\n".join(f"{promise}: {description}" for promise, description in world.broken)
-    except Exception as error:
+    except (Exception, pytest.fail.Exception) as error:
         print(*world.trace, sep="\n")
         error.add_note(f"To repeat this run, set BATCHQ__TEST_SEEDS={seed} and select the {kind} store.")
         raise
@@ -69,7 +78,6 @@ def test_promises_hold_for_a_few_seeds(seed, tmp_path):
 
 @pytest.mark.slow_variants("spool")
 @pytest.mark.gate
-@pytest.mark.timeout(0)  # A timeout inside a handler would fail that job, and look like a broken promise.
 @pytest.mark.parametrize("kind", [*DEFAULT_SEEDS, *flavours()])
 def test_promises_hold(kind, tmp_path, own_servers):
     first, _, last = (ASKED_SEEDS or DEFAULT_SEEDS.get(kind, REDIS_SEEDS)).partition("-")
