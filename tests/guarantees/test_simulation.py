@@ -11,6 +11,7 @@ import signal
 from collections import Counter
 
 import pytest
+from pytest_timeout import is_debugging
 
 from tests.guarantees.simulation.outbox import Outbox
 from tests.guarantees.simulation.parts import PARTS
@@ -26,8 +27,6 @@ DEFAULT_SEEDS = {"memory": "39-53", "spool": "30-31"}
 REDIS_SEEDS = "26-30"
 #: The number of seeds varies, so the time limit applies to each of them.
 SEED_TIMEOUT_S = 300
-
-pytestmark = pytest.mark.timeout(SEED_TIMEOUT_S, method="signal")
 
 
 @pytest.fixture
@@ -45,14 +44,10 @@ def quiet_log(caplog):
 
 def simulate(kind, seed, folder, servers):
     """Run one seed, and return the events that happened. Print its trace if it fails."""
-    signal.setitimer(signal.ITIMER_REAL, SEED_TIMEOUT_S)  # Restart the timer of pytest-timeout.
     backend = Backend(kind, folder, "simulation", servers)
     world = World(backend, folder / "fallback", seed, PARTS)
     try:
         world.run()
-        # A timeout inside a handler only fails that job, which would look like a broken promise.
-        seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
-        assert seconds_left > 0, f"The run took more than {SEED_TIMEOUT_S} seconds."
         assert not world.broken, "\n".join(f"{promise}: {description}" for promise, description in world.broken)
     except (Exception, pytest.fail.Exception) as error:
         print(*world.trace, sep="\n")
@@ -62,6 +57,18 @@ def simulate(kind, seed, folder, servers):
         backend.close()
     shutil.rmtree(folder, ignore_errors=True)
     return world.seen
+
+
+def simulate_with_timeout(kind, seed, folder, servers):
+    """Restart the timer of pytest-timeout, and run one seed."""
+    signal.setitimer(signal.ITIMER_REAL, SEED_TIMEOUT_S)
+    try:
+        return simulate(kind, seed, folder, servers)
+    finally:
+        # A timeout inside a handler only fails that job, which would look like a broken promise.
+        seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
+        if not is_debugging():
+            assert seconds_left > 0, f"Seed {seed} took more than {SEED_TIMEOUT_S} seconds."
 
 
 def test_outbox_is_simulated():
@@ -78,6 +85,7 @@ def test_promises_hold_for_a_few_seeds(seed, tmp_path):
 
 @pytest.mark.slow_variants("spool")
 @pytest.mark.gate
+@pytest.mark.timeout(SEED_TIMEOUT_S, method="signal")
 @pytest.mark.parametrize("kind", [*DEFAULT_SEEDS, *flavours()])
 def test_promises_hold(kind, tmp_path, own_servers):
     first, _, last = (ASKED_SEEDS or DEFAULT_SEEDS.get(kind, REDIS_SEEDS)).partition("-")
@@ -85,11 +93,11 @@ def test_promises_hold(kind, tmp_path, own_servers):
     must_happen |= {event for part in PARTS for event in (part.must_happen_on_redis if kind in flavours() else ())}
     seeds, seen = range(int(first), int(last or first) + 1), Counter()
     for seed in seeds:
-        seen += simulate(kind, seed, tmp_path / str(seed), own_servers)
+        seen += simulate_with_timeout(kind, seed, tmp_path / str(seed), own_servers)
     if ASKED_SEEDS:
         return
     # A change to any part changes every run, so a rare event may need a few more seeds.
     for seed in range(seeds.stop, seeds.stop + 5 * len(seeds)):
         if must_happen - seen.keys():
-            seen += simulate(kind, seed, tmp_path / str(seed), own_servers)
+            seen += simulate_with_timeout(kind, seed, tmp_path / str(seed), own_servers)
     assert must_happen - seen.keys() == set()
