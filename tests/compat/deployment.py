@@ -21,8 +21,20 @@ from tests.support.waiting import DEADLINE_S
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 #: The commits of the releases, oldest first.
-RELEASES = "1680c62", "304bdf9", "8499bda", "6c74185", "e239c0e", "adcb45b", "83f77bb", "5bdb2da", "996cd0d", "04c108c"
-V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10 = RELEASES
+RELEASES = (
+    "1680c62",
+    "304bdf9",
+    "8499bda",
+    "6c74185",
+    "e239c0e",
+    "adcb45b",
+    "83f77bb",
+    "5bdb2da",
+    "996cd0d",
+    "04c108c",
+    "e0d7af1",
+)
+V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11 = RELEASES
 #: The application modules that each deployment gets.
 APPS = (
     "tasks.py",
