@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from batchq.integrations import django, sqlalchemy
+from batchq.integrations import django, sqlalchemy_transactions
 
 
 class AppTransaction(Protocol):
@@ -16,10 +16,23 @@ class AppTransaction(Protocol):
         """True after a commit, False after a rollback, and None until then."""
         ...
 
+    @property
+    def may_outlast_job(self) -> bool:
+        """Whether it began outside the job, so that the end of the attempt need not roll it back."""
+        ...
 
-def open_transactions(on_commit: Callable[[], object]) -> list[AppTransaction]:
-    """Return the running job's transactions. `on_commit` is called after each of Django's commits."""
-    return [*django.open_transactions(on_commit), *sqlalchemy.open_transactions()]
+    @property
+    def step(self) -> object:
+        """The key of the durable step that began it, if no other code has used it. Otherwise None."""
+        ...
+
+
+def open_transactions(on_commit: Callable[[], object], is_left_open: Callable[[], bool]) -> list[AppTransaction]:
+    """Return the running job's transactions. `on_commit` is called after each of Django's commits.
+
+    Once `is_left_open` returns True, a transaction that may outlast the job and is still open counts as committed.
+    """
+    return [*django.open_transactions(on_commit), *sqlalchemy_transactions.open_transactions(is_left_open)]
 
 
 def outcome_of(transactions: Iterable[AppTransaction]) -> bool | None:

@@ -1,11 +1,16 @@
 """A checkpoint is never saved ahead of a SQLAlchemy transaction. Django's tests are in django_site/checks.py."""
 
 import asyncio
+import gc
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
 from batchq import App, ConfigError, current_job, fixed
+from batchq.integrations.sqlalchemy_transactions import Changes
 from tests.support.dependencies import require
+from tests.support.program import Program
 
 require("sqlalchemy", "aiosqlite")
 
@@ -161,3 +166,177 @@ def test_a_step_that_commits_just_before_the_last_attempt_fails_is_progress(engi
         harness.run_for(1.5)
         assert (ref.status(), rows(engine)) == ("delayed", [1])
     assert [record.getMessage() for record in caplog.records] == []
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_rollback_in_a_parallel_step_drops_only_steps_that_share_its_session(engine, is_shared):
+    app = App("memory:")
+
+    @app.job(max_attempts=1)
+    async def work():
+        job, session = current_job(), orm.Session(engine)
+        has_begun, may_fail = asyncio.Event(), asyncio.Event()
+
+        async def fail():
+            with session:
+                session.add(Item(number=1))
+                has_begun.set()
+                await may_fail.wait()
+                raise OSError("the end")
+
+        async def credit():
+            await has_begun.wait()
+            if is_shared:
+                session.add(Item(number=2))
+            else:
+                with engine.begin() as connection:
+                    connection.execute(insert(Item))
+
+        async def credit_first():
+            await job.astep("credit", credit)
+            may_fail.set()
+
+        await asyncio.gather(job.astep("fail", fail), credit_first())
+
+    with app.testing(inline=True):
+        job = work.enqueue().get()
+        assert job.errors[0]["error"] == "the end"
+        assert len(app.steps(job.id).steps) == len(rows(engine)) == (0 if is_shared else 1)
+
+
+def test_commit_in_another_thread_saves_the_cursor(engine):
+    def handler(job):
+        with orm.Session(engine) as session, ThreadPoolExecutor(1) as thread:
+            session.add(Item(number=1))
+            job.checkpoint(1)
+            thread.submit(session.commit).result()
+
+    assert cursor_after(handler) == 1
+
+
+@pytest.fixture
+def kept(engine):
+    """A session whose transaction an earlier job has begun."""
+    with orm.Session(engine) as session:
+        cursor_after(lambda job: session.scalars(select(Item)).all())
+        yield session
+
+
+@pytest.mark.parametrize("closes", [False, True])
+@pytest.mark.parametrize("end", ["failure", "sleep", "child"])
+def test_step_in_a_kept_session_is_repeated_only_after_a_rollback(engine, kept, end, closes):
+    app = App("memory:")
+    children = []
+    child = app.job(name="child")(lambda: children.append(1))
+
+    @app.job(durable=True, backoff=fixed(0))
+    def work():
+        job = current_job()
+        try:
+            job.step("insert", kept.add, Item())
+            if job.token > 1:
+                kept.commit()
+            if end == "sleep":
+                job.sleep("pause", 1)
+            elif end == "child":
+                job.invoke("child", child)
+            elif job.token == 1:
+                raise OSError
+        finally:
+            if closes:
+                kept.close()
+
+    with app.testing(inline=False, raises=False) as harness:
+        work.enqueue()
+        harness.run_for(5)
+        assert not list(app.jobs(state="dead")) + list(app.jobs(state="delayed"))
+    assert rows(engine) == [1]
+    assert len(children) == (end == "child")
+
+
+def test_job_that_continues_as_new_does_not_keep_the_steps_of_a_kept_session(engine, kept):
+    app = App("memory:")
+
+    @app.job(durable=True)
+    def work(number):
+        current_job().step("insert", kept.add, Item(number=number))
+        if number < 3:
+            current_job().continue_as_new(number + 1)
+        kept.commit()
+
+    with app.testing(inline=False, raises=True) as harness:
+        work.enqueue(1)
+        harness.run_for(5)
+    assert rows(engine) == [1, 2, 3]
+
+
+def test_objects_that_an_earlier_job_left_hold_no_cursor_back(kept):
+    def handler(job):
+        job.checkpoint(1)
+        kept.rollback()
+
+    cursor_after(lambda job: kept.add(Item()))
+    assert cursor_after(handler) == 1
+
+
+def test_failed_flush_drops_the_cursor_of_a_kept_session(kept):
+    def handler(job):
+        kept.add(Item(number="text"))
+        job.checkpoint(1)
+        with pytest.raises(Exception, match="datatype mismatch"):
+            kept.flush()
+
+    assert cursor_after(handler) is None
+
+
+TIMES_OUT = """
+import threading
+from sqlalchemy import Column, Integer, create_engine, orm
+from batchq import App, current_job, fixed
+from notes import note
+
+class Item(orm.declarative_base()):
+    __tablename__ = "items"
+    number = Column(Integer, primary_key=True)
+
+app, session, cached = App(), orm.Session(create_engine("sqlite:///shop.db")), []
+app.on_worker_start(lambda: cached.extend(session.query(Item)))
+
+@app.job(timeout=0.3, backoff=fixed(0))
+def work():
+    job = current_job()
+    if job.token > 1:
+        return note(job.cursor)
+    cached[0].number = 2
+    job.checkpoint(1)
+    threading.Event().wait()
+"""
+
+
+def test_worker_that_exits_drops_the_cursor_of_a_start_hooks_session(engine, tmp_path, starts_processes):
+    with engine.begin() as connection:
+        connection.execute(insert(Item))
+    program = Program(tmp_path, {"tasks.py": TIMES_OUT})
+    program.run("-c", "import tasks; tasks.work.enqueue()")
+    program.burst()
+    assert program.notes()[0] == [None]
+
+
+@pytest.mark.gate
+def test_cursors_of_ended_savepoints_do_not_pile_up(engine):
+    def count_held():
+        gc.collect()
+        return sum(type(one) is Changes for one in gc.get_objects())
+
+    def handler(job):
+        before = count_held()
+        with engine.begin() as connection:
+            for number in range(60):
+                with suppress(KeyError), connection.begin_nested():
+                    connection.execute(insert(Item))
+                    job.checkpoint(number)
+                    if number % 3 == 2:
+                        raise KeyError
+            assert count_held() - before <= 3
+
+    assert cursor_after(handler) == 58

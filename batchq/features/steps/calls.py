@@ -7,13 +7,11 @@ import inspect
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
-from contextvars import ContextVar
 from datetime import datetime
 from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
-from batchq.core.attempt import Prepared
 from batchq.core.clock import SYSTEM
 from batchq.core.durations import Duration
 from batchq.core.options import fire_ms_of
@@ -24,9 +22,6 @@ from batchq.features.steps.saving import Misuse
 from batchq.worker.caller import is_unstarted_generator
 
 T = TypeVar("T")
-
-#: The step whose function is running in this thread or task, and its job.
-running_step: ContextVar[tuple[StepKey, Prepared] | None] = ContextVar("batchq.running_step", default=None)
 
 
 class Failure(NamedTuple):

@@ -15,7 +15,7 @@ from typing import Any
 
 from batchq.context import job_in
 from batchq.core.attempt import Prepared
-from batchq.features.steps.calls import running_step
+from batchq.core.steps import running_step
 from batchq.worker.cpu import timed
 
 Task = asyncio.Task[Any]
