@@ -10,6 +10,7 @@ import pytest
 from batchq import Dead, JobCancelled, JobDead, Retry, State, current_job, fixed
 from batchq.core import steps
 from batchq.core.workflows import AUDIT_MS, parent_of
+from batchq.errors import QueueUnavailable
 from batchq.features.steps import waits
 from batchq.spool.engine import steps as engine
 
@@ -409,3 +410,32 @@ def test_a_failure_to_send_a_lost_child_again_is_not_taken_for_its_failure(app, 
     monkeypatch.setattr(harness.store, "enqueue", enqueue_or_fail)
     harness.run_for(5)
     assert (ref.status(), calls) == (None, ["ship"])
+
+
+@pytest.mark.parametrize("options", [{}, {"limit": 1}, {"expires": 2}, {"rate": "2/h"}], ids=repr)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_parent_frees_its_worker_while_its_childs_queue_is_down(
+    app, harness, note, calls, monkeypatch, options, is_async
+):
+    child = app.job(queue="billing")(note)
+    enqueue, outage = type(harness.store).enqueue, [QueueUnavailable("the node is down")] * 2
+
+    def enqueue_unless_down(store, queue, *args, **kwargs):
+        if queue == "billing" and outage:
+            raise outage.pop()
+        return enqueue(store, queue, *args, **kwargs)
+
+    def order():
+        note(current_job().invoke("charge", child, "charged") + " and shipped")
+
+    async def aorder():
+        note(await current_job().ainvoke("charge", child, "charged") + " and shipped")
+
+    monkeypatch.setattr(type(harness.store), "enqueue", enqueue_unless_down)
+    monkeypatch.setattr("batchq.worker.checkpoints.RETRY_S", 0)
+    app.job(durable=True, max_attempts=1, **options)(aorder if is_async else order).enqueue()
+    harness.run_pending()
+    keeps_worker = "expires" in options or "rate" in options
+    assert len(outage) == (0 if keeps_worker else 1)
+    harness.run_for(3600)
+    assert calls == ["charged", "charged and shipped"]

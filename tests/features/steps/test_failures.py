@@ -6,6 +6,7 @@ import json
 import subprocess
 import urllib.error
 from decimal import Decimal
+from http import HTTPMethod, HTTPStatus
 
 import pytest
 
@@ -155,3 +156,11 @@ def test_the_first_run_warns_of_an_error_that_a_replay_cannot_rebuild(app, harne
     work.enqueue()
     harness.run_pending()
     assert "cannot rebuild the Local of step 'charge'" in caplog.text
+
+
+@pytest.mark.parametrize("value", [HTTPStatus.GONE, HTTPMethod.PUT, {"codes": [HTTPStatus.GONE]}], ids=repr)
+def test_a_restored_error_keeps_the_members_of_enums(value):
+    error = ValueError(value)
+    error.code = value
+    restored = restore_failure(json.loads(pack_failure(error)[0]))
+    assert repr([restored.code, *restored.args]) == repr([value, value])

@@ -13,6 +13,8 @@ import pytest
 from batchq import App, State, current_job
 from batchq.core.steps import MAX_STEP_BYTES
 from batchq.features.steps.attempt import BLOB_TRIES
+from batchq.features.steps.journal import WITH_CLASSES
+from tests.support.logs import reasons
 
 
 @dataclass
@@ -150,3 +152,34 @@ def test_an_outage_of_the_blobs_folder_leaves_no_placeholder(tmp_path, monkeypat
     with app.testing():
         assert app.job(durable=True, result=True)(areport if is_async else report).enqueue().result(600) == 100_000
     assert (len(calls), len(set(calls))) == (runs, 1)
+
+
+class Declined:
+    """A plain class, whose instances cannot be saved."""
+
+
+@pytest.mark.parametrize("value", [Declined(), Parcel(Decimal("1" * MAX_STEP_BYTES))], ids=["plain", "large"])
+def test_a_placeholder_is_an_instance_of_its_results_class(app, harness, caplog, value):
+    seen, shown = first_run_and_replay(app, harness, lambda: value)
+    assert [(isinstance(one, type(value)), isinstance(one, Point)) for one in seen] == [(True, False)] * 2
+    assert shown == f"<not saved: {__name__}:{type(value).__name__}>"
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    "value", [[Declined()], {"key": Declined()}, type("Local", (), {})()], ids=["list", "dict", "local"]
+)
+def test_a_type_test_that_a_placeholder_cannot_answer_is_logged_once(app, harness, caplog, value):
+    (_, replayed), _ = first_run_and_replay(app, harness, lambda: value)
+    assert not caplog.records
+    assert [isinstance(replayed, kind) for kind in (type(value), Point)] == [False, False]
+    [why] = reasons(caplog, "step_type_unknown")
+    assert "'load'" in why
+
+
+def test_a_placeholder_that_was_stored_without_its_class_is_replayed(app, harness, caplog, monkeypatch):
+    stored = WITH_CLASSES + b'["not saved","why","<not saved>"]'
+    monkeypatch.setattr("batchq.features.steps.values.not_saved", lambda why, kind: stored)
+    (_, replayed), _ = first_run_and_replay(app, harness, Declined)
+    assert not isinstance(replayed, Declined)
+    assert len(reasons(caplog, "step_type_unknown")) == 1
