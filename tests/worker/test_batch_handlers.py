@@ -19,6 +19,7 @@ from batchq.worker.batched import gather
 from batchq.worker.concurrent import check_concurrency
 from batchq.worker.runner import Runner
 from tests.support.dependencies import require
+from tests.support.logs import reasons
 
 calls: list[list[int]] = []
 
@@ -350,3 +351,12 @@ def test_job_that_crashed_before_runs_alone() -> None:
     first, *rest = runner.prepare_all(claims(("load", 1), ("load", 0)))[0]
     group = gather(first, deque(rest), lambda want: pytest.fail("claims"), lambda seconds: True)
     assert group == [first]
+
+
+@pytest.mark.filterwarnings("ignore:.*reordered its list")
+@pytest.mark.parametrize(
+    ("change", "results", "warnings"), [(list.reverse, [1, 2], 1), (list.reverse, None, 0), (list.clear, [1, 2], 0)]
+)
+def test_results_for_a_reordered_list_are_reported(run, caplog, change, results, warnings):
+    run(lambda jobs: change(jobs) or results, [1, 2])
+    assert len(reasons(caplog, "list_reordered")) == warnings
