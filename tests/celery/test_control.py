@@ -67,3 +67,15 @@ def test_revoking_many_tasks_takes_few_round_trips(site):
 def test_revocation_without_a_pool_has_no_reply_and_says_that_it_is_stored(site, caplog):
     assert site.app.control.revoke("any", reply=True, timeout=0.01) == []
     assert "The revocation is stored" in caplog.text
+
+
+@pytest.mark.parametrize("per_call", [30, 3])
+def test_revocations_beyond_the_size_of_celerys_set_are_kept(site, monkeypatch, per_call):
+    state = revocations.state
+    monkeypatch.setattr(state, "REVOKES_MAX", 10)
+    monkeypatch.setattr(state, "revoked", type(state.revoked)(maxlen=10, expires=3600))
+    ids = [f"task-{number}" for number in range(30)]
+    for start in range(0, len(ids), per_call):
+        site.app.control.revoke(ids[start : start + per_call])
+    revocations.Reader(site.jobs).refresh(0, force=True)
+    assert set(state.revoked) == set(ids)
