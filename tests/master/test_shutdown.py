@@ -136,6 +136,21 @@ def test_second_stop_signal_or_sigquit_releases_running_jobs_immediately(
     assert rig.stats().totals["released"] == 2
 
 
+def test_repeated_sigterm_on_heroku_lets_running_jobs_finish(redis_rig: Rig) -> None:
+    redis_rig.app(APP)
+    job = redis_rig.enqueue("held")
+    pool = redis_rig.start("--shutdown-timeout", "1h", DYNO="worker.1")
+    redis_rig.until_started(job)
+    pool.send(signal.SIGTERM)
+    redis_rig.until(lambda: pool.lines("stopping"), "the pool is stopping")
+    pool.send(signal.SIGTERM)
+    pool.send(signal.SIGUSR1)
+    redis_rig.until(lambda: pool.lines("scoreboard") or pool.process.poll() is not None, "both signals are handled")
+    redis_rig.release()
+    assert pool.wait() == 0
+    assert redis_rig.stats().totals["completed"] == 1
+
+
 def test_repeated_sigint_until_exit_does_not_change_the_exit_code(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     pool = redis_rig.start(n=1)

@@ -7,7 +7,8 @@ import urllib.request
 
 #: Settings of batchq and of the libraries that the tests use. Two underscores mark the tests' own variables.
 _SETTINGS = re.compile(
-    r"(?i:BATCHQ_(?!_).*|.*_proxy)|(CELERY|DJANGO|OTEL|SENTRY)_.*|PG[A-Z_]+|DATABASE_URL|(NO|FORCE)_COLOR|COLUMNS|LINES"
+    r"(?i:BATCHQ_(?!_).*|.*_proxy)|(CELERY|DJANGO|OTEL|SENTRY)_.*|PG[A-Z_]+|DATABASE_URL|DYNO"
+    r"|(NO|FORCE)_COLOR|COLUMNS|LINES"
 )
 
 #: Holds the shell's proxy for the tests that download something.
