@@ -221,3 +221,13 @@ def test_own_module_that_only_the_function_imports_is_refused(install):
     install("project", "def score(x): ...")
     with pytest.raises(ConfigError, match=r"imports scoring\. Import it before the map"):
         fingerprint("def f(x):\n  import scoring")
+
+
+def test_compiled_functions_of_an_installed_package_are_not_reported():
+    require("numpy")
+    from numpy.random import SeedSequence
+
+    fingerprints = Fingerprints()
+    first, equal, other = (fingerprints.of_item(SeedSequence(seed)) for seed in (1, 1, 2))
+    assert first == equal != other
+    assert not fingerprints.unknown
