@@ -132,22 +132,13 @@ def _print_counts(scan: Scan, by: str, limit: int | None, *, as_json: bool) -> t
     return len(shown), len(shown) < len(rows)
 
 
-def _newest_first(scan: Scan) -> Iterator[Job]:
-    cursor = ""
-    while True:
-        matches, cursor, *_ = scan.page(cursor, PAGE)
-        yield from filter(None, (job or scan.store.get(one.queue, one.id) for one, job in matches))
-        if not cursor:
-            return
-
-
 def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -> tuple[int, bool]:
     """Return the number of jobs that were printed, and whether there are more."""
     # With a filter, a small limit would make the listing read small pages.
     wanted = limit + 1 if limit and not scan.selection else None
 
     def read() -> Iterator[Job]:
-        return _newest_first(scan) if newest else Listing(scan, limit=wanted)
+        return scan.newest_dead(PAGE) if newest else Listing(scan, limit=wanted)
 
     search = scan.selection.search
     found = exact_first(read, search, _note_partly_ranked) if search and not (as_json or newest) else read()

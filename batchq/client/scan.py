@@ -7,10 +7,11 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import dropwhile, groupby, islice
+from itertools import dropwhile, groupby, islice, product
 from typing import NamedTuple
 
 from batchq import log
+from batchq.client.visits import Visits
 from batchq.core.chunks import chunked
 from batchq.core.registry import Registry
 from batchq.core.selection import Outline, Selection, is_exact_match
@@ -55,7 +56,7 @@ class _Position(NamedTuple):
 
 @dataclass(frozen=True)
 class Scan:
-    """The jobs in these queues and states that match. While jobs change state, one may be seen twice."""
+    """The jobs in these queues and states that match. A job that changes state may be seen in each, or in none."""
 
     store: Store
     queues: Sequence[str]
@@ -71,29 +72,53 @@ class Scan:
         return self.store.now_ms() if self.selection.needs_clock else 0
 
     def read(
-        self, queue: str, state: State, cursor: str, limit: int, *, decode: bool = False, newest_first: bool = False
+        self,
+        queue: str,
+        state: State,
+        cursor: str,
+        limit: int,
+        *,
+        decode: bool = False,
+        newest_first: bool = False,
+        visits: Visits | None = None,
     ) -> tuple[list[Match], str]:
         """Examine up to `limit` jobs of one list. Return the matches, and the next cursor or "" at the end."""
         outlines, cursor = self.store.monitor().outlines(queue, state, cursor, limit, newest_first=newest_first)
-        return self._filter(outlines, decode=decode), "" if self._is_past(outlines) else cursor
+        unvisited = outlines if visits is None else visits.unvisited(outlines)
+        return self._filter(unvisited, decode=decode), "" if self._is_past(outlines) else cursor
 
-    def matches(self, *, decode: bool = False) -> Iterator[Match]:
+    def matches(self, *, decode: bool = False, page_size: int = MAX_JOBS) -> Iterator[Match]:
         """Yield every match, by queue and then by state."""
-        for queue in self.queues:
-            for state in self.states:
-                cursor = ""
-                while True:
-                    found, cursor = self.read(queue, state, cursor, MAX_JOBS, decode=decode)
-                    yield from found
-                    if not cursor:
-                        break
+        for queue, state in product(self.queues, self.states):
+            visits = Visits(self.store, queue, state)
+            yield from self.matches_in(queue, state, visits, decode=decode, page_size=page_size)
+
+    def matches_in(
+        self, queue: str, state: State, visits: Visits, *, decode: bool, page_size: int = MAX_JOBS
+    ) -> Iterator[Match]:
+        """Yield the matches in one list that have not been visited."""
+        cursor = ""
+        while True:
+            found, cursor = self.read(queue, state, cursor, page_size, decode=decode, visits=visits)
+            yield from found
+            if not cursor:
+                return
+
+    def newest_dead(self, page_size: int) -> Iterator[Job]:
+        """Yield the dead jobs that match, newest first across queues."""
+        outlines = (one for _, one in self._walk_dead("", page_size))
+        for chunk in chunked(outlines, lambda one: one.size, page_size):
+            yield from (one.job for one in self._filter(chunk, decode=True) if one.job)
 
     def outlines(self, queue: str, state: State) -> Iterator[Outline]:
         """Yield the outlines of the matches in one list, newest first."""
         cursor = ""
+        visits = Visits(self.store, queue, state)
         while True:
             page, cursor = self.store.monitor().outlines(queue, state, cursor, MAX_JOBS, newest_first=True)
-            yield from (match.outline for match in self._filter(page)) if self.selection else page
+            # Ended jobs never move towards the old end of their list, so none can be read again.
+            unvisited = page if state in (State.DEAD, State.COMPLETED) else visits.unvisited(page)
+            yield from (match.outline for match in self._filter(unvisited)) if self.selection else unvisited
             if not cursor or self._is_past(page):
                 return
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Literal
 
 from batchq import log
-from batchq.client.jobs import PAGE, Listing
+from batchq.client.jobs import PAGE
 from batchq.client.scan import Scan
 from batchq.core.clock import monotonic, monotonic_ns, wall_ms
 from batchq.core.config import Settings
@@ -132,7 +132,8 @@ class Burst(Sliced):
             return True
         unknown: list[str] = []
         suspended, soon_ms = 0, self._store.now_ms() + SOON_MS
-        for n, job in enumerate(Listing(Scan(self._store, [queue], [State.DELAYED])), 1):
+        matches = Scan(self._store, [queue], [State.DELAYED]).matches(decode=True, page_size=PAGE)
+        for n, job in enumerate((one.job for one in matches if one.job), 1):
             if n % PAGE == 0:
                 yield
             if job.blocked:
