@@ -95,6 +95,23 @@ def test_a_deployment_changes_one_schedule_and_removes_another(store, clock):
     assert list(store.schedules(Q)) == ["s"]
 
 
+def test_monthly_schedule_survives_while_its_pools_are_scaled_to_zero(store, clock):
+    master(store, cron="0 6 20 * *")
+    for _ in range(3):
+        clock.advance(DELETE_MS + 1)
+        delete_abandoned(store, Q, is_served=False)
+    master(store, cron="0 6 20 * *")
+    assert len(listed(store, State.PENDING)) == 1
+
+
+def test_schedule_of_a_retired_queue_is_deleted_a_week_after_its_tick_unless_paused(store, clock):
+    master(store, ["s", "paused"], cron="0 6 20 * *")
+    pause_schedule(store, "paused")
+    clock.advance(4 * DELETE_MS)
+    delete_abandoned(store, Q, is_served=False)
+    assert list(store.schedules(Q)) == ["paused"]
+
+
 def test_without_overlap_ticks_are_skipped_until_the_run_ends(store, clock):
     register_worker(store)
     masters = [master(store, every=1, overlap=False) for _ in range(2)]
