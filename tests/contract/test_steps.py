@@ -18,7 +18,7 @@ from batchq.core.steps import (
     parse_entry,
 )
 from batchq.core.workflows import child_batch
-from batchq.features.workflows.forwarder import forward, report_children
+from batchq.features.workflows.forwarder import deliver_before_move, forward
 from batchq.job import Completed, Edit, Snoozed
 from batchq.spool import SpoolStore
 from batchq.stores.fallback.migration import migrate
@@ -374,7 +374,7 @@ def test_a_parent_that_moves_to_redis_gets_the_end_of_its_child(tmp_path, redis_
     put(spool, a_job(CHILD_ID)._replace(batch=child_batch(Q, "a")))
     if has_ended:
         spool.cancel(Q, [CHILD_ID])
-    report_children(spool, redis)
+    deliver_before_move(spool, redis)
     assert sum(migrate(spool, redis)) == 2 - has_ended
     if not has_ended:
         assert journal(redis) == ["invoke"]
