@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from pathlib import Path
 
 import pytest
@@ -171,3 +172,19 @@ def test_calls_that_keep_asking_for_room_leave_threads_for_other_calls(tmp_path,
         asyncio.run(main())
         app.producer._bridge.get()._pool.shutdown()
         assert app.store.stats("mail").counts["pending"] == 1
+
+
+def test_calls_that_are_cancelled_before_their_thread_starts_free_their_places(monkeypatch):
+    bridge = Bridge(None, None)
+
+    async def main():
+        with monkeypatch.context() as patch:
+            patch.setattr(bridge._pool, "submit", lambda *args: Future())
+            calls = [asyncio.create_task(bridge.run(int)) for _ in range(THREADS)]
+            await asyncio.sleep(0)
+            for call in calls:
+                call.cancel()
+            await asyncio.wait(calls)
+        return await asyncio.wait_for(bridge.run(int), DEADLINE_S)
+
+    assert asyncio.run(main()) == 0

@@ -253,3 +253,10 @@ def test_one_run_forwards_at_most_the_given_number_of_files(store: RedisStore, s
     assert forwarder.run(10, 1000) == Ingested(10, 10, 0)
     assert inbox.census(spool).files == 20
     assert drain(store, spool).files == 20
+
+
+def test_files_for_another_server_are_reported_once(store, spool, caplog):
+    for _ in range(3):
+        drop(spool, [(Q, a_job())], to=address_of("another server"))
+    RedisDrain(store, spool, RetentionPeriods()).run()
+    assert caplog.text.count("spooled_for_others") == 1
