@@ -5,18 +5,20 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import psutil
 import pytest
 
 from batchq import App, ConfigError
-from batchq.job import IdempotencyKey, NewJob, new_id, pack_row
+from batchq.job import IdempotencyKey, NewJob, Released, new_id, pack_row
 from batchq.master.application import describe
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.inbox_format import address_of
-from batchq.stores.fallback.offline import OfflineSpool
+from batchq.stores.fallback.offline import Offline, OfflineSpool
 from batchq.stores.redis.store import RedisStore
+from tests.support.operations import put, register_worker, take
 from tests.support.outages import DURABLE
 from tests.support.proxy import Proxy
 from tests.support.rig import Pool, Rig
@@ -223,3 +225,23 @@ def test_file_moves_offline_only_if_all_its_jobs_can_run_in_this_pool(
 def test_offline_handler_cannot_store_a_result() -> None:
     with pytest.raises(ConfigError, match="offline: results can only be stored on the server"):
         App("memory:").job(name="runs_offline", offline=True, result=True)(lambda: None)
+
+
+def test_job_with_a_bytes_argument_may_run_offline(store, spool):
+    job = App("memory:").call("work").build_deferred((b"data",), {}).job
+    drop(spool, [("default", job)], to=address_of(store.destination))
+    assert OfflineSpool(str(spool), store, ["work"], ["default"]).fill() == 1
+
+
+def test_job_that_a_killed_offline_pool_held_moves_to_redis_later(store, spool, monkeypatch):
+    monkeypatch.setattr("batchq.stores.fallback.offline._RETRY_S", 0)
+    offline_spool = OfflineSpool(str(spool), store, ["send"], ["mail"])
+    offline = Offline(offline_spool, store, None)
+    with closing(SpoolStore(offline_spool.path)) as local:
+        put(local, "held")
+        [claim] = take(local, register_worker(local, lease_ms=600_000))
+        offline.drive(None)
+        assert (offline.returned, offline.may_return_jobs()) == (0, False)
+        local.acknowledge("mail", "w1", [Released(claim)])
+    offline.drive(None)
+    assert store.stats("mail").counts["pending"] == 1
