@@ -1,0 +1,115 @@
+"""Seeded imports that are interrupted and repeated while the app changes which rows it rejects.
+
+Each row must end as exactly one job or one reported rejection. Set BATCHQ__TEST_SEEDS to try other seeds.
+"""
+
+import json
+import os
+import random
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+from batchq import App, ImportStopped, StoreError
+from batchq.core.chunks import chunked
+from batchq.features.imports.part import InputRun
+from batchq.features.imports.reports import tracker
+from batchq.features.imports.reports.queries import list_imports
+
+FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-19").partition("-")
+CHUNK_ROWS = 5
+
+
+class Scenario:
+    def __init__(self, app, folder, seed, patch):
+        self.app, self.patch = app, patch
+        self.rng = rng = random.Random(seed)
+        self.rows = range(rng.randint(3, 40))
+        self.refused = set()
+        self.name = f"load{seed}"
+        app.job(name=self.name, queue=self.name, group=self.group)(lambda number, count, text: None)
+        self.path = self.write(folder)
+        patch.setattr(chunked, "__defaults__", (CHUNK_ROWS, rng.choice([600, 1 << 20])))
+        #: A run that saves its progress only now and then can lose some of it in a crash.
+        self.lags = rng.random() < 0.5
+        patch.setattr(tracker, "SAVE_S", 3600 if self.lags else 0)
+
+    def group(self, number, count, text):
+        if number in self.refused:
+            raise KeyError(number)
+        return "all"
+
+    def write(self, folder):
+        rng = self.rng
+        counts = rng.choices(["1", "many"], [15, 1], k=len(self.rows))
+        rows = [{"number": n, "count": counts[n], "text": "x" * rng.randint(1, 150)} for n in self.rows]
+        texts = {
+            "csv": "number,count,text\n" + "".join("{number},{count},{text}\n".format(**row) for row in rows),
+            "ndjson": "\n".join(map(json.dumps, rows)),
+            "json": json.dumps(rows),
+        }
+        self.kind = rng.choice(list(texts))
+        path = folder / f"{self.name}.{self.kind}"
+        path.write_text(texts[self.kind])
+        return path
+
+    def run(self, **options):
+        return self.app.import_file(self.path, self.name, types="number:int,count:int", allow_rejects=True, **options)
+
+    def run_with_a_fault(self):
+        """After a store error, the importer saves nothing more, as after a kill."""
+        rng = self.rng
+        error = rng.choice([KeyboardInterrupt(), StoreError("lost")])
+        event = rng.choice(["moved", "sending", "stored"])
+        original, calls = getattr(InputRun, event), iter(range(rng.randint(0, 8), -999, -1))
+
+        def hook(*args, **kwargs):
+            original(*args, **kwargs)
+            if next(calls) == 0:
+                raise error
+
+        with self.patch.context() as patch, suppress(KeyboardInterrupt, StoreError, ImportStopped):
+            patch.setattr(InputRun, event, hook)
+            self.run(strict=rng.random() < 0.2)
+
+    def change_app(self):
+        share = self.rng.choice([0, 0.05, 0.3])
+        self.refused = {n for n in self.rows[1:] if self.rng.random() < share}
+        # This is a documented gap: a stored row that the record does not cover yet must stay acceptable.
+        for found in list_imports(self.app.store, [self.name]):
+            stored = self.jobs()
+            recorded = found.record.rows - found.record.rejected
+            if recorded < len(stored):
+                self.refused = {n for n in self.refused if n < stored[recorded]}
+
+    def jobs(self):
+        return sorted(job.kwargs["number"] for job in self.app.jobs(queue=self.name, state="pending"))
+
+    def play(self):
+        for _ in range(self.rng.randint(1, 4)):
+            self.change_app()
+            self.run_with_a_fault()
+        self.change_app()
+        try:
+            result = self.run()
+        except ImportStopped:
+            self.refused = set()
+            result = self.run()
+        cells = [row[-3 if self.kind == "csv" else -1] for row in self.table_of(result)]
+        rejected = [int(cell) if self.kind == "csv" else json.loads(cell)["number"] for cell in cells]
+        assert Counter(self.jobs() + rejected) == Counter(self.rows), self.name
+        assert result.summary.counts.rejected == result.progress().rejected == len(rejected), self.name
+
+    def table_of(self, result):
+        table = result.failed()
+        places = [place for place, name in enumerate(table.header) if not name.startswith("batchq_")]
+        return [[row[place] for place in places] for row in table.rows]
+
+
+@pytest.mark.gate
+@pytest.mark.filterwarnings("ignore:line .* is valid now", "ignore:line .* is rejected, but")
+@pytest.mark.parametrize("seed", range(int(FIRST), int(LAST or FIRST) + 1))
+def test_each_row_is_one_job_or_one_rejection(place, seed, monkeypatch):
+    with App(place.url, prefix=place.prefix, spool=str(place.folder / "fallback"), durability="process") as app:
+        Scenario(app, place.folder, seed, monkeypatch).play()
