@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
+import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -11,6 +13,7 @@ import pytest
 
 from batchq import App
 from batchq.webhooks import register
+from tests.support.dependencies import unavailable
 from tests.support.receiver import Receiver
 
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
@@ -56,3 +59,11 @@ def responding(*responses, stays_open=True):
     with socket.create_server(("127.0.0.1", 0)) as server:
         threading.Thread(target=respond, daemon=True).start()
         yield f"http://127.0.0.1:{server.getsockname()[1]}/"
+
+
+def make_certificate(folder):
+    """Return the paths of a self-signed certificate for 127.0.0.1 and of its key."""
+    openssl = shutil.which("openssl") or unavailable("openssl is not on PATH")
+    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=test -keyout key -out cert"
+    subprocess.run([openssl, *request.split(), "-addext", "subjectAltName=IP:127.0.0.1"], cwd=folder, check=True)
+    return folder / "cert", folder / "key"

@@ -266,3 +266,24 @@ def test_failed_and_completed_deliveries_can_be_resent(app, jobs, receiver, is_a
     app.requeue(delivered.id)
     jobs.run_pending()
     assert [got.headers["webhook-id"] for got in receiver.got] == [ref.id for ref in (*failed, delivered)]
+
+
+def test_iterator_of_secrets_signs_every_delivery(app, jobs, receiver):
+    deliver = register(app, private=True, secrets=filter(None, [SECRET, None, OTHER_SECRET]))
+    deliver.enqueue_many((receiver.url, n) for n in range(2))
+    jobs.run_pending()
+    assert len(receiver.got) == 2
+    for got in receiver.got:
+        for secret in (SECRET, OTHER_SECRET):
+            assert verify_standard(got.headers, got.body, [secret], int(got.headers["webhook-timestamp"]))
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("path", ["/quiet", "/quiet" * 100], ids=["short URL", "long URL"])
+def test_grouped_endpoints_take_turns_at_the_rate_of_their_host(app, jobs, receiver, path, ordered):
+    deliver = register(app, private=True, rate="1/s", group=endpoint_of, ordered=ordered)
+    deliver.enqueue_many((f"{receiver.url}/busy", n) for n in range(10))
+    jobs.run_pending()
+    deliver.enqueue(receiver.url + path, {})
+    jobs.run_for(3)
+    assert path in [got.path for got in receiver.got]

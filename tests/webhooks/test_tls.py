@@ -1,25 +1,19 @@
 """Deliveries with a private authority and a client certificate."""
 
-import shutil
 import ssl
-import subprocess
 
 import pytest
 
 from batchq import App
 from batchq.errors import ConfigError
 from batchq.webhooks import register
-from tests.support.dependencies import unavailable
 from tests.support.receiver import Receiver
-from tests.webhooks.deliveries import attempt
+from tests.webhooks.deliveries import attempt, make_certificate
 
 
 @pytest.mark.process
 def test_receiver_needs_both_its_authority_and_a_client_certificate(tmp_path):
-    openssl = shutil.which("openssl") or unavailable("openssl is not on PATH")
-    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=test -keyout key -out cert"
-    subprocess.run([openssl, *request.split(), "-addext", "subjectAltName=IP:127.0.0.1"], cwd=tmp_path, check=True)
-    certificate, key = tmp_path / "cert", tmp_path / "key"
+    certificate, key = make_certificate(tmp_path)
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=certificate)
     server.load_cert_chain(certificate, key)
     server.verify_mode = ssl.CERT_REQUIRED
