@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import ast
-import importlib
 import re
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
 
-from tests.support.benchmarks import BENCHMARKS, DEADLINE_S, smoke
+from tests.support.benchmarks import BENCHMARKS, DEADLINE_S, import_benchmark, smoke
 from tests.support.dependencies import require
 from tests.support.rig import is_running
 from tests.support.waiting import until
@@ -127,15 +125,6 @@ def test_comparison_reports_every_figure_for_batchq(tmp_path: Path) -> None:
         import_benchmark("peers.questions").QUESTIONS
     )
     assert not [line for line in lines if "within" in line or "ended" in line], lines
-
-
-def import_benchmark(name: str) -> Any:
-    """Import a module from the benchmarks folder."""
-    sys.path.insert(0, str(BENCHMARKS))
-    try:
-        return importlib.import_module(name)
-    finally:
-        sys.path.remove(str(BENCHMARKS))
 
 
 FLEET = """

@@ -1,11 +1,13 @@
-"""Runs a benchmark with --smoke."""
+"""Runs a benchmark with --smoke, or imports it."""
 
 from __future__ import annotations
 
+import importlib
 import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 from tests.support.servers import flavours, free_port
 
@@ -30,3 +32,12 @@ def smoke(name: str, tmp: Path, *options: str) -> list[str]:
     assert done.returncode == 0, done
     assert list(tmp.iterdir()) == [], "the benchmark left files behind"
     return done.stdout.splitlines()
+
+
+def import_benchmark(name: str) -> Any:
+    """Import a module from the benchmarks folder."""
+    sys.path.insert(0, str(BENCHMARKS))
+    try:
+        return importlib.import_module(name)
+    finally:
+        sys.path.remove(str(BENCHMARKS))
