@@ -17,6 +17,7 @@ from batchq.features.imports.reports.queries import ImportStats, find_import, li
 from batchq.features.imports.reports.tables import csv_line, failed_table, from_cell, to_cell
 from batchq.features.workflows.queries import (
     WorkflowStats,
+    blocked_after_running,
     find_workflow,
     list_steps,
     list_workflows,
@@ -134,6 +135,7 @@ def workflow(context: Context) -> Values:
             "next_page": next_page,
             "_from_ms": min((run.started_ms - run.wait_ms for run in last_runs.values()), default=0),
             "_to_ms": max((run.ended_ms for run in last_runs.values()), default=0),
+            "_have_run": blocked_after_running(store, flow, steps),
             "_graph": lay_out(list(read_graph(store, flow))),
         }
 

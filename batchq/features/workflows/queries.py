@@ -156,6 +156,16 @@ def read_graph(store: Store, stats: WorkflowStats, state: str | None = None, sta
             )
 
 
+def blocked_after_running(store: Store, stats: WorkflowStats, steps: Sequence[StepInfo]) -> set[int]:
+    """Return the indexes of the steps whose own job has completed, but which a step that they added blocks."""
+    blocked = [step.index for step in steps if step.state == "blocked"]
+    if not blocked:
+        return set()
+    record = WorkflowRecord(store, stats.queue, stats.id, consistent=False)
+    record.load([STATUS], blocked)
+    return {index for index in blocked if record.version and record.status(index).has_run}
+
+
 def sample_steps(store: Store, stats: WorkflowStats) -> list[Job]:
     """Return the jobs of the first few enqueued steps."""
     steps = islice(read_graph(store, stats, "enqueued"), min(SAMPLE_SIZE, stats.counts["enqueued"]))
