@@ -70,3 +70,5 @@ def test_command_page_has_every_command_with_its_complete_help():
     assert set(COMMANDS) - set(re.findall(r"^## batchq (\S+)$", text, re.M)) == {"gates", "trip", "mend"}
     assert "## batchq spool forward" in text
     assert "--herd N" in text
+    assert text.count("Only jobs in this sequence.") == 1
+    assert "`--sequence`" in text.partition("## batchq purge")[2].partition("\n## ")[0]
