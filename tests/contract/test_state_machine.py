@@ -14,6 +14,7 @@ from batchq.core.options import OPTIONS, JobOptions
 from tests.contract.machine.backlogs import BacklogSimulation
 from tests.contract.machine.calls import DRAWN, DRAWN_LIMITERS, NOT_STORED
 from tests.contract.machine.simulation import Simulation
+from tests.support.seeds import limits_each_seed, time_limit
 
 STEPS = 300
 ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
@@ -37,13 +38,14 @@ def test_every_option_that_reaches_the_store_is_drawn():
 
 
 @pytest.mark.gate
-@pytest.mark.timeout(0 if ASKED_SEEDS else 300)
+@limits_each_seed
 def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_clock, tmp_path):
     seen = Counter()
     for seed in range(int(FIRST), int(LAST or FIRST) + 1):
         simulation = Simulation(backend, host_clock, tmp_path / "fallback", seed)
         try:
-            simulation.run(STEPS)
+            with time_limit(seed):
+                simulation.run(STEPS)
         except Exception as error:
             print(*simulation.log, sep="\n")
             error.add_note(f"To repeat this run, set BATCHQ__TEST_SEEDS={seed}.")
@@ -53,14 +55,15 @@ def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_cloc
 
 
 @pytest.mark.gate
-@pytest.mark.timeout(0 if ASKED_SEEDS else 300)
+@limits_each_seed
 def test_store_agrees_with_the_model_about_paced_backlogs(backend, host_clock, tmp_path):
     """A circuit rarely opens twice in the runs above."""
     paces = set()
     for seed in range(int(FIRST), int(LAST or FIRST) + 1) if ASKED_SEEDS else range(2):
         simulation = BacklogSimulation(backend, host_clock, tmp_path / "fallback", seed)
         try:
-            simulation.run(STEPS)
+            with time_limit(seed):
+                simulation.run(STEPS)
         except Exception as error:
             print(*simulation.log, sep="\n")
             error.add_note(f"To repeat this run, set BATCHQ__TEST_SEEDS={seed}.")

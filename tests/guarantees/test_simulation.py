@@ -7,16 +7,15 @@ BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
 import logging
 import os
 import shutil
-import signal
 from collections import Counter
 
 import pytest
-from pytest_timeout import is_debugging
 
 from tests.guarantees.simulation.outbox import Outbox
 from tests.guarantees.simulation.parts import PARTS
 from tests.guarantees.simulation.world import World
 from tests.support.dependencies import require
+from tests.support.seeds import limits_each_seed, time_limit
 from tests.support.servers import Servers, flavours
 from tests.support.stores import Backend
 
@@ -25,8 +24,6 @@ ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
 #: These ranges reach the rare events early, which keeps the test short.
 DEFAULT_SEEDS = {"memory": "39-53", "spool": "30-31"}
 REDIS_SEEDS = "26-30"
-#: The number of seeds varies, so the time limit applies to each of them.
-SEED_TIMEOUT_S = 300
 
 
 @pytest.fixture
@@ -60,15 +57,8 @@ def simulate(kind, seed, folder, servers):
 
 
 def simulate_with_timeout(kind, seed, folder, servers):
-    """Restart the timer of pytest-timeout, and run one seed."""
-    signal.setitimer(signal.ITIMER_REAL, SEED_TIMEOUT_S)
-    try:
+    with time_limit(seed):
         return simulate(kind, seed, folder, servers)
-    finally:
-        # A timeout inside a handler only fails that job, which would look like a broken promise.
-        seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
-        if not is_debugging():
-            assert seconds_left > 0, f"Seed {seed} took more than {SEED_TIMEOUT_S} seconds."
 
 
 def test_outbox_is_simulated():
@@ -85,7 +75,7 @@ def test_promises_hold_for_a_few_seeds(seed, tmp_path):
 
 @pytest.mark.slow_variants("spool")
 @pytest.mark.gate
-@pytest.mark.timeout(SEED_TIMEOUT_S, method="signal")
+@limits_each_seed
 @pytest.mark.parametrize("kind", [*DEFAULT_SEEDS, *flavours()])
 def test_promises_hold(kind, tmp_path, own_servers):
     first, _, last = (ASKED_SEEDS or DEFAULT_SEEDS.get(kind, REDIS_SEEDS)).partition("-")
