@@ -11,17 +11,17 @@ from tests.support.imports import interrupt, on
 from tests.support.operations import acknowledge_one, an_error, register_worker, take
 
 pytestmark = pytest.mark.gate
-ROWS = "number,text\n" + "".join(f"{number},{'x' * 200}\n" for number in range(2000))
+ROWS = "number,text\n" + "".join(f"{number},{'x' * 200}\n" for number in range(4000))
 COMMAND = "rows.csv", "--job", "load"
 
 
 def assert_each_row_has_one_job(spool):
-    assert [job.kwargs for job in spool.jobs()] == [{"number": str(n), "text": "x" * 200} for n in range(2000)]
+    assert [job.kwargs for job in spool.jobs()] == [{"number": str(n), "text": "x" * 200} for n in range(4000)]
 
 
 def test_file_that_was_truncated_resumes_once_it_is_whole(spool):
     spool.write("rows.csv", ROWS)
-    with on("moved", lambda: os.truncate(spool.folder / "rows.csv", 300_000)):
+    with on("moved", lambda: os.truncate(spool.folder / "rows.csv", 600_000)):
         assert spool.imported(*COMMAND)["code"] == 1
     spool.write("rows.csv", ROWS)
     assert spool.imported(*COMMAND)["code"] == 0
