@@ -12,7 +12,7 @@ import redis
 from batchq.admin.checks.permissions import check_permissions
 from batchq.core.config import load
 from batchq.core.overrides import Override
-from batchq.core.states import COUNTED, ResultCode
+from batchq.core.states import COUNTED, ResultCode, State
 from batchq.errors import StoreDenied
 from batchq.job import IdempotencyKey, NewJob, Released, new_id, pack_row
 from batchq.stores.redis.store import RedisStore
@@ -60,6 +60,7 @@ def test_documented_acl_is_sufficient_and_minimal(serve: Serve, prefix: str) -> 
         page = store.jobs("mail", state, limit=1)
         if page.cursor:
             store.jobs("mail", state, cursor=page.cursor)
+    store.first_ended("mail", State.DEAD, 1, "after")
     store.leases("mail")
     store.queues()
     waiter = store.wake_waiter(["mail"])
