@@ -95,6 +95,20 @@ def test_a_rolled_back_savepoint_drops_its_cursor(engine):
     assert cursor_after(handler) is None
 
 
+@pytest.mark.parametrize("uses_session", [False, True])
+def test_a_rolled_back_savepoint_keeps_the_cursor_before_it(engine, uses_session):
+    def handler(job):
+        with orm.Session(engine) if uses_session else engine.connect() as database, database.begin():
+            database.execute(insert(Item))
+            job.checkpoint("before")
+            savepoint = database.begin_nested()
+            database.execute(insert(Item))
+            job.checkpoint("inside")
+            savepoint.rollback()
+
+    assert cursor_after(handler) == "before"
+
+
 def test_reads_and_autocommit_do_not_hold_a_cursor_back(engine):
     def handler(job):
         with orm.Session(engine) as reader, engine.connect() as writer:

@@ -20,7 +20,7 @@ import sqlalchemy as sa  # noqa: E402
 from sqlalchemy import orm  # noqa: E402
 from sqlalchemy.ext import declarative  # noqa: E402
 
-pytestmark = [pytest.mark.gate, pytest.mark.slow_variants("postgres")]
+pytestmark = [pytest.mark.gate, pytest.mark.slow_variants("postgres|False$")]
 IS_VERSION_1 = sa.__version__.startswith("1.")
 
 
