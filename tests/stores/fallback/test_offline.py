@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from batchq import App, ConfigError
+from batchq import App, ConfigError, StoreUnavailable
 from batchq.job import IdempotencyKey, NewJob, Released, new_id, pack_row
 from batchq.master.application import describe
 from batchq.spool import SpoolStore, drop, inbox
@@ -245,3 +245,17 @@ def test_job_that_a_killed_offline_pool_held_moves_to_redis_later(store, spool, 
         local.acknowledge("mail", "w1", [Released(claim)])
     offline.drive(None)
     assert store.stats("mail").counts["pending"] == 1
+
+
+def test_outage_during_a_move_keeps_only_queues_with_waiting_jobs_paused(store, spool, monkeypatch):
+    def fail(calls):
+        raise StoreUnavailable("down")
+
+    monkeypatch.setattr(store, "enqueue_calls", fail)
+    offline_spool = OfflineSpool(str(spool), store, ["send"], ["mail", "empty"])
+    with closing(SpoolStore(offline_spool.path)) as local:
+        put(local, "doubtful")
+        local.cancel("empty", put(local, "gone", queue="empty"))
+        with pytest.raises(StoreUnavailable):
+            Offline(offline_spool, store, None).drive(None)
+        assert [local.stats(queue).paused for queue in ("mail", "empty")] == [True, False]
