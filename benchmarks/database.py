@@ -3,6 +3,9 @@
 The figures are the user and system time of every process but PostgreSQL, with start-up, and the peak memory of the
 largest one. A bad row violates a CHECK constraint. Only batchq and pgloader load the rest of such a file.
 
+The clean and bad files have three columns, and batchq runs the manual's recipe. The wide file has 20, which batchq
+reads with `--types handler` and `validate=True`, and which the script converts to the same types.
+
 Needs PostgreSQL's server programs, and the `test` and `test-apps` extras. pgloader must be on PATH, and --python must
 have pandas, SQLAlchemy, pyarrow and dlt[postgres]. A loader that is missing is reported and skipped.
 """
@@ -21,6 +24,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
+import database_wide
 import psutil
 import rig
 
@@ -32,6 +36,8 @@ TABLE = "CREATE TABLE orders (number bigint PRIMARY KEY, customer text, total nu
 BAD_EVERY = 1000
 #: The flags of each way to run batchq.
 MODES = {"--pack": ["--pack"], "typed": ["--pack", "--types", "number:int,total:decimal?"], "unpacked": []}
+WIDE_MODES = {"--pack": ["--pack", "--types", "handler"], "unpacked": ["--types", "handler"]}
+FILES = ["clean", "bad", "wide"]
 #: A child inherits its parent's peak memory, so a small process starts the command and reports its usage.
 METER = """
 import os, sys
@@ -46,9 +52,12 @@ class Usage(NamedTuple):
     memory_mib: float
 
 
-def write_file(path: Path, rows: int, *, has_bad_rows: bool) -> int:
-    """Return the number of good rows."""
-    bad = range(BAD_EVERY // 3, rows, BAD_EVERY) if has_bad_rows else range(0)
+def write_file(path: Path, rows: int) -> int:
+    """Write the kind of file that the path names, and return the number of good rows."""
+    if path.stem == "wide":
+        database_wide.write_file(path, rows)
+        return rows
+    bad = range(BAD_EVERY // 3, rows, BAD_EVERY) if path.stem == "bad" else range(0)
     with path.open("w") as file:
         file.write("number,customer,total\n")
         file.writelines(f"{n},Customer {n % 9973},{'-' * (n in bad)}{1 + n % 500}.{n % 100:02}\n" for n in range(rows))
@@ -65,11 +74,20 @@ def usages(folder: Path) -> list[Usage]:
     return [Usage(*map(float, line.split())) for line in (folder / "usage").read_text().splitlines()]
 
 
-def with_batchq(folder: Path, path: Path, url: str, *flags: str) -> list[Usage]:
-    """Return the usage of the importer, the pool and Redis."""
+def write_app(folder: Path, path: Path) -> str:
+    """Put the app that loads this file into the folder, and return its name."""
+    if path.stem == "wide":
+        for name in ("database_wide.py", "database_work.py"):
+            shutil.copy(rig.HERE / name, folder)
+        return "database_work:app"
     [recipe] = [block for block in blocks(DOCS / "import-database.md") if block.title == "warehouse.py"]
     (folder / recipe.title).write_text(recipe.text)
-    env = {"BATCHQ_URL": url, "BATCHQ_APP": "warehouse:app"}
+    return "warehouse:app"
+
+
+def with_batchq(folder: Path, path: Path, url: str, *flags: str) -> list[Usage]:
+    """Return the usage of the importer, the pool and Redis."""
+    env = {"BATCHQ_URL": url, "BATCHQ_APP": write_app(folder, path)}
     if is_redis := url.startswith("redis:"):
         env["BATCHQ_SPOOL"] = str(folder / "fallback")
     served_s, batchq = rig.redis_cpu_s(url) if is_redis else 0, (sys.executable, "-m", "batchq")
@@ -92,7 +110,9 @@ def with_peer(folder: Path, path: Path, name: str, python: str) -> list[Usage]:
         layout = ("--type", "csv", "--with", "skip header = 1", "--with", "fields terminated by ','")
         start(folder, "pgloader", "--root-dir", str(folder), *layout, str(path), url).wait()
     else:
-        python = sys.executable if name == "script" else python
+        if name == "script":
+            python = sys.executable
+            name = "wide_script" if path.stem == "wide" else name
         start(folder, python, str(rig.HERE / "database_peers.py"), name, str(path)).wait()
     return usages(folder)
 
@@ -107,22 +127,23 @@ def compare(
     args: argparse.Namespace, database: postgres.Database, stores: dict[str, Callable[[], str]], path: Path
 ) -> None:
     """Run the loaders in turn, so that they meet the same load."""
-    good = write_file(path, args.rows, has_bad_rows=path.stem == "bad")
-    peers = [name for name in args.peers if name not in MODES and (path.stem == "clean" or name == "pgloader")]
-    modes = ["--pack", *(name for name in args.peers if name in MODES)]
+    good = write_file(path, args.rows)
+    table, flags = (database_wide.TABLE, WIDE_MODES) if path.stem == "wide" else (TABLE, MODES)
+    peers = [name for name in args.peers if name not in MODES and (path.stem != "bad" or name == "pgloader")]
+    modes = ["--pack", *(name for name in args.peers if name in flags)]
     runs: dict[tuple[str, str], list[list[Usage]]] = defaultdict(list)
     loaders = [(store, mode) for mode in modes for store in stores] + [("", name) for name in peers]
     for store, name in loaders * args.repeat:
-        database.execute(f"DROP SCHEMA public CASCADE; CREATE SCHEMA public; {TABLE}")
+        database.execute(f"DROP SCHEMA public CASCADE; CREATE SCHEMA public; {table}")
         folder = Path(tempfile.mkdtemp(dir=path.parent))
         if store:
-            used = with_batchq(folder, path, stores[store](), *MODES[name])
+            used = with_batchq(folder, path, stores[store](), *flags[name])
         else:
             used = with_peer(folder, path, name, args.python)
         if (loaded := database.execute("SELECT count(*) FROM orders")[0][0]) != good:
             sys.exit(f"{name} loaded {loaded} of {good} rows:\n{(folder / 'log').read_text()[-3000:]}")
         runs[store, name].append(used)
-    print(f"\n{args.rows:,} rows, of which {args.rows - good:,} are bad")
+    print(f"\n{path.name}: {args.rows:,} rows, of which {args.rows - good:,} are bad")
     report(runs)
 
 
@@ -147,10 +168,12 @@ def main() -> None:
     args = rig.begin(
         __doc__,
         rows=rig.Option(500_000, 2000, "N", "rows in the file"),
-        files=rig.Option(["clean", "bad"], ["clean", "bad"], "KIND", "clean, or with one bad row in 1,000"),
+        files=rig.Option(FILES, FILES, "KIND", "clean, bad (one row in 1,000), or wide (20 typed columns)"),
         peers=rig.Option(peers, ["script"], "NAME", "other loaders; typed adds --types, and unpacked omits --pack"),
         python=rig.Option(sys.executable, sys.executable, "PATH", "the interpreter that has pandas and dlt"),
     )
+    if not set(args.files) <= set(FILES):
+        sys.exit(f"Invalid --files. Choose from {', '.join(FILES)}.")
     args.python = os.path.abspath(args.python)
     if (programs := postgres.find_programs()) is None:
         sys.exit("PostgreSQL's initdb is neither on PATH nor in /usr/lib/postgresql.")

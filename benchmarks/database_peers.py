@@ -3,6 +3,22 @@
 import csv
 import os
 import sys
+from datetime import date, datetime
+from decimal import Decimal
+
+WIDE_TYPES = {
+    "number": int,
+    "customer_id": int,
+    "quantity": int,
+    "unit_price": Decimal,
+    "total": Decimal,
+    "weight": float,
+    "discount": float,
+    "is_paid": {"true": True, "false": False}.__getitem__,
+    "ordered_on": date.fromisoformat,
+    "shipped_on": date.fromisoformat,
+    "updated_at": datetime.fromisoformat,
+}
 
 
 def script(path: str) -> None:
@@ -15,6 +31,21 @@ def script(path: str) -> None:
     ):
         for row in csv.DictReader(file):
             copy.write_row((row["number"], row["customer"], row["total"]))
+
+
+def wide_script(path: str) -> None:
+    """Convert the cells to the values that batchq's handler gets."""
+    import psycopg
+
+    with (
+        open(path, newline="", encoding="utf-8") as file,
+        psycopg.connect() as database,
+        database.cursor().copy("COPY orders FROM STDIN") as copy,
+    ):
+        for row in csv.DictReader(file):
+            for name, read in WIDE_TYPES.items():
+                row[name] = read(row[name]) if row[name] else None
+            copy.write_row(tuple(row.values()))
 
 
 def with_pandas(path: str) -> None:
@@ -37,4 +68,4 @@ def with_dlt(path: str) -> None:
 
 
 if __name__ == "__main__":
-    {"script": script, "pandas": with_pandas, "dlt": with_dlt}[sys.argv[1]](sys.argv[2])
+    {"script": script, "wide_script": wide_script, "pandas": with_pandas, "dlt": with_dlt}[sys.argv[1]](sys.argv[2])

@@ -69,11 +69,11 @@ def test_smoke_run_gives_figures_for_both_stores(name: str, tmp_path: Path) -> N
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.usefixtures("postgres_server")
-def test_database_benchmark_loads_both_files_on_both_stores() -> None:
+def test_database_benchmark_loads_each_file_on_both_stores() -> None:
     with tempfile.TemporaryDirectory() as folder:
         # PostgreSQL may run as another user.
         Path(folder).chmod(0o755)
-        assert sum("batchq --pack" in line for line in smoke("database", Path(folder))) == 4
+        assert sum("batchq --pack" in line for line in smoke("database", Path(folder))) == 6
 
 
 @pytest.mark.process

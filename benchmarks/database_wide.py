@@ -1,0 +1,84 @@
+"""The wide file of database.py: orders with 20 columns, of which 11 are not text."""
+
+from __future__ import annotations
+
+import csv
+import inspect
+import random
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
+
+TABLE = """
+    CREATE TABLE orders (
+        number bigint PRIMARY KEY, customer_id bigint, first_name text, last_name text, email text, street text,
+        city text, country text, sku text, status text, quantity bigint, unit_price numeric,
+        total numeric CHECK (total >= 0), weight float8, discount float8, is_paid boolean, ordered_on date,
+        shipped_on date, updated_at timestamp, note text
+    )
+"""
+
+
+def order(
+    number: int,
+    customer_id: int,
+    first_name: str,
+    last_name: str,
+    email: str,
+    street: str,
+    city: str,
+    country: str,
+    sku: str,
+    status: str,
+    quantity: int,
+    unit_price: Decimal,
+    total: Decimal,
+    weight: float,
+    discount: float | None,
+    is_paid: bool,
+    ordered_on: date,
+    shipped_on: date | None,
+    updated_at: datetime,
+    note: str,
+) -> None:
+    """The parameters are the columns of the file and of the table."""
+
+
+COLUMNS = list(inspect.signature(order).parameters)
+
+
+def write_file(path: Path, rows: int) -> None:
+    draw = random.Random(1)
+    with path.open("w", newline="", encoding="utf-8") as file:
+        writer = csv.DictWriter(file, COLUMNS, lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(_random_order(number, draw) for number in range(rows))
+
+
+def _random_order(number: int, draw: random.Random) -> dict[str, object]:
+    customer = draw.randrange(100_000)
+    quantity = draw.randrange(1, 9)
+    price = Decimal(draw.randrange(100, 100_000)).scaleb(-2)
+    day = date(2024, 1, 1) + timedelta(days=draw.randrange(900))
+    return {
+        "number": number,
+        "customer_id": customer,
+        "first_name": f"Zoë{customer % 700}",
+        "last_name": f"Name{customer % 5000}",
+        "email": f"user{customer}@example.com",
+        "street": f"{customer % 200}, Long Street",
+        "city": f"City {customer % 300}",
+        "country": "DE",
+        "sku": f"SKU-{draw.randrange(4000):05}",
+        "status": draw.choice(["open", "paid", "sent"]),
+        "quantity": quantity,
+        "unit_price": price,
+        "total": price * quantity,
+        "weight": draw.randrange(1, 10_000) / 100,
+        "discount": None if number % 3 else 0.15,
+        "is_paid": draw.choice(["true", "false"]),
+        "ordered_on": day,
+        "shipped_on": day + timedelta(days=2) if number % 5 else None,
+        "updated_at": datetime(2026, 1, 1) + timedelta(seconds=draw.randrange(10**7)),
+        "note": "" if number % 7 else "Leave it at the door",
+    }
