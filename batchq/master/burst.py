@@ -126,14 +126,18 @@ class Burst(Sliced):
         delayed = counts["delayed"] - stats.blocked
         yield self._mode != "ready" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed, counts))
 
+    def _delayed_jobs(self, queue: str) -> Iterator[Job]:
+        """A `Listing` would read the jobs a second time, without a pause for the master's other tasks."""
+        matches = Scan(self._store, [queue], [State.DELAYED]).matches(decode=True, page_size=PAGE)
+        return (one.job for one in matches if one.job)
+
     def _awaits_delayed(self, queue: str, count: int, counts: dict[str, int]) -> Generator[None, None, bool]:
         """Return False if each of the queue's `count` delayed jobs is due too late, or cannot run here."""
         if monotonic() < self._recheck_at.get(queue, 0):
             return True
         unknown: list[str] = []
         suspended, soon_ms = 0, self._store.now_ms() + SOON_MS
-        matches = Scan(self._store, [queue], [State.DELAYED]).matches(decode=True, page_size=PAGE)
-        for n, job in enumerate((one.job for one in matches if one.job), 1):
+        for n, job in enumerate(self._delayed_jobs(queue), 1):
             if n % PAGE == 0:
                 yield
             if job.blocked:
