@@ -158,6 +158,13 @@ class Declined:
     """A plain class, whose instances cannot be saved."""
 
 
+class Rows:
+    """Like Django's QuerySet, this is no Sequence. Sentry reads an attribute of whatever claims to be a QuerySet."""
+
+    def __len__(self):
+        return 0
+
+
 @pytest.mark.parametrize("value", [Declined(), Parcel(Decimal("1" * MAX_STEP_BYTES))], ids=["plain", "large"])
 def test_a_placeholder_is_an_instance_of_its_results_class(app, harness, caplog, value):
     seen, shown = first_run_and_replay(app, harness, lambda: value)
@@ -167,7 +174,9 @@ def test_a_placeholder_is_an_instance_of_its_results_class(app, harness, caplog,
 
 
 @pytest.mark.parametrize(
-    "value", [[Declined()], {"key": Declined()}, type("Local", (), {})()], ids=["list", "dict", "local"]
+    "value",
+    [[Declined()], {"key": Declined()}, Rows(), type("Local", (), {})()],
+    ids=["list", "dict", "sized", "local"],
 )
 def test_a_type_test_that_a_placeholder_cannot_answer_is_logged_once(app, harness, caplog, value):
     (_, replayed), _ = first_run_and_replay(app, harness, lambda: value)
