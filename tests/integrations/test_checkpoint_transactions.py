@@ -303,7 +303,7 @@ def test_failed_flush_drops_the_cursor_of_a_kept_session(kept):
     assert cursor_after(handler) is None
 
 
-TIMES_OUT = """
+EDITS_CACHED_OBJECT = """
 import threading
 from sqlalchemy import Column, Integer, create_engine, orm
 from batchq import App, current_job, fixed
@@ -324,16 +324,31 @@ def work():
     cached[0].number = 2
     job.checkpoint(1)
     threading.Event().wait()
+
+@app.job(durable=True)
+def remind():
+    cached[0].number = 2
+    current_job().step("mail", note, "sent")
+    current_job().sleep("pause", 0.1)
 """
 
 
 def test_worker_that_exits_drops_the_cursor_of_a_start_hooks_session(engine, tmp_path, starts_processes):
     with engine.begin() as connection:
         connection.execute(insert(Item))
-    program = Program(tmp_path, {"tasks.py": TIMES_OUT})
+    program = Program(tmp_path, {"tasks.py": EDITS_CACHED_OBJECT})
     program.run("-c", "import tasks; tasks.work.enqueue()")
     program.burst()
     assert program.notes()[0] == [None]
+
+
+def test_worker_that_exits_keeps_the_steps_before_a_sleep(engine, tmp_path, starts_processes):
+    with engine.begin() as connection:
+        connection.execute(insert(Item))
+    program = Program(tmp_path, {"tasks.py": EDITS_CACHED_OBJECT})
+    program.run("-c", "import tasks; tasks.remind.enqueue()")
+    program.burst("--max-jobs", "1")
+    assert program.notes() == [["sent"]]
 
 
 @pytest.mark.gate
