@@ -30,7 +30,7 @@ def count_jobs(scan: Scan, asked_ms: int) -> int:
     if 0 < len(names) <= MAX_IDS:
         # A purge must also work when the store is full.
         with suppress(StoreError):
-            scan.store.save_last_import(_key(scan, asked_ms, len(names)), orjson.dumps(names), TTL_MS)
+            scan.store.save_expiring_value(_key(scan, asked_ms, len(names)), orjson.dumps(names), TTL_MS)
     return len(names)
 
 
@@ -38,7 +38,7 @@ def counted_jobs(scan: Scan, asked_ms: int, count: int) -> changes.Targets:
     """Return those of the question's jobs that still match."""
     saved = b""
     with suppress(StoreError):
-        saved = scan.store.last_import(_key(scan, asked_ms, count))
+        saved = scan.store.expiring_value(_key(scan, asked_ms, count))
     targets = changes.select(scan, asked_ms, without_new_failures=bool(asked_ms) and not saved)
     if not saved:
         return targets

@@ -61,7 +61,7 @@ class SharedMetrics:
 
     def _reuse(self) -> list[Metric] | None:
         with suppress(StoreError, ValueError, TypeError, zlib.error):
-            period, families = _unpack(self._store.last_import(_KEY))
+            period, families = _unpack(self._store.expiring_value(_KEY))
             is_recent = 0 <= self._store.now_ms() - period.began_ms <= MAX_AGE_MS
             # Prometheus takes a counter that goes back for one that has restarted.
             is_in_order = period == self._served or period.began_ms >= self._served.ended_ms
@@ -74,7 +74,7 @@ class SharedMetrics:
         now_ms = self._store.now_ms()
         self._served = _Period(now_ms - ceil(lasted_s * 1000), now_ms)
         self._is_sharing = True
-        self._store.save_last_import(_KEY, _pack(self._served, families), MAX_AGE_MS)
+        self._store.save_expiring_value(_KEY, _pack(self._served, families), MAX_AGE_MS)
 
 
 def _has_every_queue(families: Sequence[Metric]) -> bool:

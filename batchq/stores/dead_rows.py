@@ -30,14 +30,14 @@ def remember(store: Store, import_ids: set[str]) -> set[str]:
     try:
         for import_id in sorted(import_ids):
             with suppress(NotConfirmed):
-                store.save_last_import(_key(import_id), b"true", KEEP_MS)
+                store.save_expiring_value(_key(import_id), b"true", KEEP_MS)
     except StoreFull:
         return import_ids
     return set()
 
 
 def were_deleted(store: Store, import_id: str) -> bool:
-    return bool(store.last_import(_key(import_id)))
+    return bool(store.expiring_value(_key(import_id)))
 
 
 def _key(import_id: str) -> str:

@@ -22,15 +22,15 @@ def test_record_is_kept_as_long_as_its_batch(store, clock):
     assert [store.import_page(Q, name, 2) for name in ("ended", "busy")] == [b"", b"page 2"]
 
 
-def test_last_import_is_replaced_and_outlasts_the_records(store, clock):
+def test_expiring_value_is_replaced_and_outlasts_the_records(store, clock):
     keep_ms = RetentionPeriods().batch_keep_ms
     for data in (b"b", b"a", b"b", b"b", b"a"):
-        store.save_last_import("key", data, 2 * keep_ms)
-        assert store.last_import("key") == data
-    assert (store.last_import("other"), store.queues()) == (b"", [])
+        store.save_expiring_value("key", data, 2 * keep_ms)
+        assert store.expiring_value("key") == data
+    assert (store.expiring_value("other"), store.queues()) == (b"", [])
     clock.advance(keep_ms)
     store.promote(Q)
-    assert store.last_import("key") == b"a"
+    assert store.expiring_value("key") == b"a"
 
 
 @pytest.mark.parametrize("suffix", ["", ".2"])

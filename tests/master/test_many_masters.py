@@ -247,15 +247,15 @@ def test_count_that_lacks_a_queue_is_not_shared(fleet, pools):
 
 
 def test_counters_do_not_go_back_when_a_slower_pool_saves_an_older_count(fleet, pools):
-    older = fleet.store.last_import(shared_metrics._KEY)
+    older = fleet.store.expiring_value(shared_metrics._KEY)
     fleet.backend.advance(1000)
     put(fleet.store, "b")
     scrape(fleet, pools[0], may_reuse=False)
-    fleet.store.save_last_import(shared_metrics._KEY, older, MAX_AGE_MS)
+    fleet.store.save_expiring_value(shared_metrics._KEY, older, MAX_AGE_MS)
     assert pending_in(scrape(fleet, pools[0])) == 2
 
 
 def test_scrape_works_with_a_damaged_count_on_a_full_server(fleet, pools):
-    fleet.store.save_last_import(shared_metrics._KEY, b"damaged", DAY_MS)
+    fleet.store.save_expiring_value(shared_metrics._KEY, b"damaged", DAY_MS)
     fleet.backend.set_full(True)
     assert pending_in(scrape(fleet, pools[0])) == 1

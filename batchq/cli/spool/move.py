@@ -90,10 +90,10 @@ def _warn_of_newer_jobs(spool: SpoolStore, store: RedisStore) -> None:
 
 def _paused_before_move(spool: SpoolStore) -> list[str]:
     """A move pauses every queue, so a repeated one could not tell which the user had paused."""
-    if saved := spool.last_import(_PAUSED_KEY):
+    if saved := spool.expiring_value(_PAUSED_KEY):
         return list(orjson.loads(saved))
     paused = [name for name in spool.queues() if spool.stats(name).paused]
-    spool.save_last_import(_PAUSED_KEY, orjson.dumps(paused), PROGRESS_TTL_MS)
+    spool.save_expiring_value(_PAUSED_KEY, orjson.dumps(paused), PROGRESS_TTL_MS)
     return paused
 
 
@@ -104,7 +104,7 @@ def _warn_of_pauses(spool: SpoolStore, store: RedisStore, paused: list[str]) -> 
             f"batchq: warning: these queues were already paused in the spool, but are not paused in Redis: "
             f"{', '.join(queues)}; to hold their jobs, run `batchq pause QUEUE` before you start the pools"
         )
-    spool.save_last_import(_PAUSED_KEY, b"[]", PROGRESS_TTL_MS)
+    spool.save_expiring_value(_PAUSED_KEY, b"[]", PROGRESS_TTL_MS)
 
 
 def _move_circuits(spool: SpoolStore, store: RedisStore, queue: str) -> None:

@@ -16,11 +16,11 @@ PROGRESS_TTL_MS = 3650 * 86_400_000
 
 def in_transit(spool: SpoolStore, queue: str) -> set[str]:
     """Return the ids of the batches that have moved, but are still open or still have jobs in the spool."""
-    return set(orjson.loads(spool.last_import(f"move:batches:{queue}") or b"[]"))
+    return set(orjson.loads(spool.expiring_value(f"move:batches:{queue}") or b"[]"))
 
 
 def _save_in_transit(spool: SpoolStore, queue: str, ids: set[str]) -> None:
-    spool.save_last_import(f"move:batches:{queue}", orjson.dumps(sorted(ids)), PROGRESS_TTL_MS)
+    spool.save_expiring_value(f"move:batches:{queue}", orjson.dumps(sorted(ids)), PROGRESS_TTL_MS)
 
 
 def begin_batches(spool: SpoolStore, store: RedisStore, queue: str) -> set[str]:

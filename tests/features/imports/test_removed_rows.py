@@ -107,14 +107,14 @@ def test_dead_limit_is_remembered_after_the_counts_expire(spool, monkeypatch):
 
 def test_dead_limit_makes_room_in_a_full_store_and_is_remembered(spool, monkeypatch):
     export_with_dead_rows(spool, 3)
-    save = type(spool.store).save_last_import
+    save = type(spool.store).save_expiring_value
 
     def save_unless_full(store, *args):
         if store.stats("default").counts["dead"] == 2:
             raise StoreFull("full")
         save(store, *args)
 
-    monkeypatch.setattr(type(spool.store), "save_last_import", save_unless_full)
+    monkeypatch.setattr(type(spool.store), "save_expiring_value", save_unless_full)
     delete_dead(spool)
     assert export_with_dead_rows(spool, 4)["enqueued"] == 4
 
