@@ -75,3 +75,16 @@ def test_daily_export_keeps_the_update_of_a_row_that_waits_for_a_retry(spool):
     acknowledge_one(spool.store, Retried(claim, 3_600_000, 9, an_error()), queue="default")
     summary = export("paid")
     assert (summary["code"], summary["enqueued"]) == (0, 1)
+
+
+def test_repeated_import_without_jobs_names_the_remedy_after_the_app_is_repaired(spool):
+    path = spool.folder / spool.write("rows.csv", "shop,amount\nnew,1\n")
+    regions = {}
+    with App(spool.url) as app:
+        app.job(name="load", group=lambda shop, amount: regions[shop])(lambda shop, amount: None)
+        app.import_file(path, "load")
+        regions["new"] = "north"
+        with pytest.warns(UserWarning, match="line 2 is valid now"):
+            again = app.import_file(path, "load")
+        assert again.summary.counts.rejected == 1
+    assert spool.jobs() == []
