@@ -29,3 +29,18 @@ def test_folder_on_a_windows_drive_is_refused_with_advice_to_move_it(tmp_path, m
         SpoolStore(tmp_path)
     with pytest.raises(ConfigError, match=advice), open_saved_results(tmp_path, abs):
         pass
+
+
+def test_relative_resume_folder_on_a_windows_drive_gets_the_same_advice(tmp_path, monkeypatch):
+    monkeypatch.setattr(fs, "_mounts", lambda table: [("/", "ext4"), (str(tmp_path), "9p")])
+    monkeypatch.chdir(tmp_path)
+    tmp_path.chmod(0o777)
+    with pytest.raises(ConfigError, match="it is on 9p"), open_saved_results(".", abs):
+        pass
+
+
+def test_resume_folder_on_nfs_only_needs_another_mode(tmp_path, monkeypatch):
+    monkeypatch.setattr(fs, "kind_of_fs", lambda path, table=None: "nfs4")
+    tmp_path.chmod(0o775)
+    with pytest.raises(ConfigError, match="with the mode 700"), open_saved_results(tmp_path, abs):
+        pass
