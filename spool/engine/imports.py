@@ -13,9 +13,9 @@ _DELETE = sql(
     "WHERE queue=?1 AND page=0 AND at BETWEEN ?2 AND ?3 "
     "AND NOT EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND id=record.id))"
 )
-_SAVE_LAST = sql("INSERT OR REPLACE INTO last_import(key,until,data) VALUES(?,?,?)")
-_READ_LAST = sql("SELECT CAST(data AS BLOB) FROM last_import WHERE key=? AND until>?")
-_DELETE_LAST = sql("DELETE FROM last_import WHERE until<=?")
+_SAVE_EXPIRING = sql("INSERT OR REPLACE INTO last_import(key,until,data) VALUES(?,?,?)")
+_READ_EXPIRING = sql("SELECT CAST(data AS BLOB) FROM last_import WHERE key=? AND until>?")
+_DELETE_EXPIRING = sql("DELETE FROM last_import WHERE until<=?")
 
 
 def save(tx: QueueTransaction, import_id: str, page: int, data: bytes) -> int:
@@ -36,12 +36,12 @@ def delete_old(tx: QueueTransaction, since_ms: int, cutoff_ms: int) -> None:
     tx.db.execute(_DELETE, (tx.queue, since_ms, cutoff_ms))
 
 
-def save_last(tx: Transaction, key: str, data: bytes, ttl_ms: int) -> int:
+def save_expiring(tx: Transaction, key: str, data: bytes, ttl_ms: int) -> int:
     now_ms = tx.now_us // 1000
-    tx.db.execute(_DELETE_LAST, (now_ms,))
-    return tx.db.execute(_SAVE_LAST, (key, now_ms + ttl_ms, data)).rowcount
+    tx.db.execute(_DELETE_EXPIRING, (now_ms,))
+    return tx.db.execute(_SAVE_EXPIRING, (key, now_ms + ttl_ms, data)).rowcount
 
 
-def read_last(database: Database, key: str, now_ms: int) -> bytes:
-    rows = database.query(_READ_LAST, (key, now_ms))
+def read_expiring(database: Database, key: str, now_ms: int) -> bytes:
+    rows = database.query(_READ_EXPIRING, (key, now_ms))
     return rows[0][0] if rows else b""
