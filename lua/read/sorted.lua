@@ -7,7 +7,7 @@
 --       5  the id, or '' to start with the first job that has the score
 --       6  how many jobs to skip
 local sets = {prioritized = K.prioritized, delayed = K.delayed, dead = K.dead, completed = K.completed}
-local key, count, is_descending, score, id = sets[ARGV[1]], tonumber(ARGV[2]), ARGV[3] == '1', ARGV[4], ARGV[5]
+local key, count, is_descending, bound_text, id = sets[ARGV[1]], tonumber(ARGV[2]), ARGV[3] == '1', ARGV[4], ARGV[5]
 local numbers = require('numbers')
 
 -- Redis orders equal scores by bytes, but Lua's `<` follows the server's locale.
@@ -32,12 +32,12 @@ end
 
 local low
 if is_descending then
-  low = redis.call('ZCOUNT', key, '(' .. score, '+inf')
+  low = redis.call('ZCOUNT', key, '(' .. bound_text, '+inf')
 else
-  low = redis.call('ZCOUNT', key, '-inf', '(' .. score)
+  low = redis.call('ZCOUNT', key, '-inf', '(' .. bound_text)
 end
 if id ~= '' then
-  local high = low + redis.call('ZCOUNT', key, score, score)
+  local high = low + redis.call('ZCOUNT', key, bound_text, bound_text)
   while low < high do
     local middle = math.floor((low + high) / 2)
     if follows_id(range(middle, middle)[1]) then high = middle else low = middle + 1 end
