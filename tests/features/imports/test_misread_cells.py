@@ -7,7 +7,6 @@ from arro3.core import Array, DataType, Table
 from arro3.io import write_parquet
 
 from batchq import App
-from batchq.core import conversion
 
 
 @pytest.mark.parametrize(
@@ -22,7 +21,6 @@ def test_dash_after_the_decimal_mark(spool, cell, value, warns):
 
 
 def test_validation_warns_once_of_a_dash_after_the_decimal_mark(caplog):
-    conversion._warn_of_dash.cache_clear()
     app, prices = App(), []
 
     @app.job(validate=True)
