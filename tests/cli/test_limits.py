@@ -115,9 +115,10 @@ def test_paced_circuit_is_listed_and_explained(run, url):
         [probe] = until(start_one, "the probe starts")
         store.acknowledge("mail", "w1", [Completed(probe)])
     listed = run("limits")
-    assert "closed, paced at 2.1/s" in listed.out
+    # A pace starts at twice the rate of full speed, which was one job for each `reset_ms`.
+    assert "closed, paced at 2004/s" in listed.out
     assert "`batchq limits close QUEUE NAME` ends it" in listed.err
-    assert [limiter["pace"] for limiter in run("limits", "--json").lines] == [2.1]
-    assert "its backlog is paced at 2.1 a second" in run("show", "h", "-q", "mail").out
+    assert [limiter["pace"] for limiter in run("limits", "--json").lines] == [2004]
+    assert "its backlog is paced at 2004 a second" in run("show", "h", "-q", "mail").out
     run("limits", "close", "mail", "send")
     assert "pace" not in run("limits", "--json").lines[0]
