@@ -22,8 +22,8 @@ from tests.support.stores import Backend
 ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
 #: The memory store and the spool share their engine, so the slower one gets only a few seeds.
 #: These ranges reach the rare events early, which keeps the test short.
-DEFAULT_SEEDS = {"memory": "39-53", "spool": "30-31"}
-REDIS_SEEDS = "26-30"
+DEFAULT_SEEDS = {"memory": "45-61", "spool": "30-31"}
+REDIS_SEEDS = "31-36"
 
 
 @pytest.fixture
