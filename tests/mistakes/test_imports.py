@@ -106,6 +106,26 @@ def test_the_remedy_can_be_followed_after_a_real_import(command, spool, flags, i
     assert "a second time" in why
 
 
+@pytest.mark.parametrize("flags", [[], ["--only-changed"], ["--id", "number"]])
+def test_the_advice_for_a_repeated_import_runs_its_rows_again(command, flags):
+    same = ("orders.csv", "--metadata", "{}", "--types", "handler", "--json")
+    command(*same, *flags).ended(0)
+    advice = command(*same, *flags).ended(0, "was imported before").err
+    kept = [flag for flag in flags if f"instead of {flag}" not in advice]
+    added = " ".join(re.findall(r"--restart|--id-prefix", advice)).replace("-prefix", "-prefix new-")
+    assert command(*same, *kept, *added.split()).ended(0).lines[-1]["enqueued"] == 1
+
+
+@pytest.mark.parametrize("flags", [[], ["--types", "handler"]])
+def test_the_remedy_for_a_file_without_a_header_converts_its_cells(command, spool, flags):
+    spool.write("bare.csv", "1,false\n2,true\n")
+    same = ("bare.csv", "--metadata", "{}")
+    command(*same, "--types", "handler").ended(2, "--no-header, also use --args")
+    command(*same, *flags, "--no-header", "--dry-run").ended(0, "--types handler and --args")
+    assert "warning" not in command(*same, "--no-header", "--types", "handler", "--args").ended(0).err
+    assert [list(job.args) for job in spool.jobs()] == [["1", False], ["2", True]]
+
+
 @pytest.mark.parametrize(
     ("flags", "warns"),
     [([], True), (["--dry-run"], True), (["--metadata", "{}"], False), (["--no-check"], False)],
