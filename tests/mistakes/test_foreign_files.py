@@ -35,6 +35,11 @@ def test_rejects_are_written_to_a_pipe(spool):
     assert pipe.is_fifo()
 
 
+def test_pipe_without_a_reader_is_refused_with_a_remedy(spool):
+    os.mkfifo(spool.folder / "out.csv")
+    import_rows(spool, "--rejects", "out.csv").ended(2, "keep a program reading")
+
+
 @pytest.mark.parametrize("option", ["--rejects", "--failed"])
 def test_link_is_not_replaced(spool, option):
     (link := spool.folder / "out.csv").symlink_to(spool.write("empty", ""))
