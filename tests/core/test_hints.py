@@ -24,6 +24,7 @@ def send(to):
         (lambda: app.task, AttributeError, "Use @app.job"),
         (lambda: send.enqueue(1).revoke(), AttributeError, "app.cancel(ref.id)"),
         (lambda: app.job(max_retries=3), TypeError, "Use max_attempts"),
+        (lambda: app.job(limit_key="user"), TypeError, "Use key."),
         (lambda: app.job(bind=True), TypeError, "current_job()"),
         (lambda: app.job(max_atempts=3), TypeError, "Did you mean 'max_attempts'"),
         (lambda: app.job(delay=3), TypeError, "only to handler.options()"),

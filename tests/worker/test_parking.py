@@ -7,6 +7,7 @@ from batchq.core.record import stamp_row
 from batchq.job import Claim, NewJob, Snoozed, pack_row
 from batchq.worker.parking import Parking
 from batchq.worker.runner import Runner
+from tests.support.logs import reasons
 
 MINUTE_S, HOUR_S = 60, 3600
 
@@ -31,6 +32,18 @@ def test_old_job_gets_the_whole_grace_period_and_gets_it_again_after_a_requeue(a
             jobs.run_for(3 * MINUTE_S)
             assert app.get("a").reason == reason
             app.store.requeue("default", ["a"])
+
+
+def test_job_of_a_renamed_handler_runs_once_the_handler_has_its_old_name(app, caplog):
+    with app.testing() as jobs:
+        app.store.enqueue("default", [NewJob("a", pack_row("old_name"))])
+        jobs.run_pending()
+        [why] = reasons(caplog, "parked")
+        assert "@app.job(name=...)" in why
+        calls = []
+        app.job(name="old_name")(lambda: calls.append("ran"))
+        jobs.run_for(MINUTE_S)
+    assert calls == ["ran"]
 
 
 def test_uncounted_claims_are_not_parkings(app):
