@@ -37,7 +37,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=60_000, dest="most", metavar="N", help="most jobs to drain (60000)")
     parser.add_argument("--append", action="store_true", help="add these runs to those already in the --json file")
     parser.add_argument("--json", type=Path, metavar="FILE", help="where the figures go, after each run")
-    parser.add_argument("--report", type=Path, metavar="FILE", help="write the table and plot from these figures")
+    parser.add_argument("--report", type=Path, metavar="FILE", help="write its tables beside it, and the plot")
     parser.add_argument("--smoke", action="store_true", help="batchq alone, briefly: proves that it runs")
     parser.add_argument("--server", choices=("redis", "valkey"), help="default: redis-server if on PATH")
     parser.add_argument("--folder", help="where spools are made (default: the temporary folder)")
@@ -119,7 +119,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
 def main() -> None:
     args = parse()
     if args.report:
-        report.publish(json.loads(args.report.read_text()))
+        report.publish(json.loads(args.report.read_text()), args.report.with_suffix(".md"))
         return
     if args.json:
         args.json.parent.mkdir(parents=True, exist_ok=True)

@@ -30,6 +30,12 @@ def one(trial: Trial, args: argparse.Namespace) -> Figures:
     return {"one_per_s": sent["jobs"] / sent["seconds"]}
 
 
+def many(trial: Trial, args: argparse.Namespace) -> Figures:
+    """One producer in bulk. A system without a bulk call runs the same loop as in `one`."""
+    sent = _fill(trial, args)
+    return {"many_per_s": sent["jobs"] / sent["seconds"]}
+
+
 def aone(trial: Trial, args: argparse.Namespace) -> Figures:
     """One event loop awaits single enqueues: in one task, and then in 100."""
     figures = {}
@@ -41,12 +47,12 @@ def aone(trial: Trial, args: argparse.Namespace) -> Figures:
 
 
 def drain(trial: Trial, args: argparse.Namespace) -> Figures:
-    """One producer in bulk; what that takes of Redis; then two workers, from the first job to the last."""
+    """Measure the memory of a backlog in Redis, and then two workers, from the first job to the last."""
     trial.enqueue("one", jobs=1)
     empty = 0 if trial.system.has_spool else trial.memory()
     sent = _fill(trial, args)
     jobs = sent["jobs"] + 1
-    figures = {"many_per_s": sent["jobs"] / sent["seconds"]}
+    figures = {}
     if not trial.system.has_spool:
         figures["bytes_a_job"] = (trial.memory() - empty) / sent["jobs"]
     return figures | _run_backlog(trial, jobs, args)
@@ -173,6 +179,7 @@ def _seconds(first: Note, last: Note) -> float:
 
 QUESTIONS: dict[str, Callable[[Trial, argparse.Namespace], Figures]] = {
     "one": one,
+    "many": many,
     "aone": aone,
     "drain": drain,
     **{payload: partial(drain_large, payload) for payload in PAYLOADS},

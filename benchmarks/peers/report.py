@@ -11,8 +11,7 @@ from peers import plot
 from peers.systems import IN_FILES, OURS
 
 ROOT = Path(__file__).resolve().parents[2]
-RESULTS = ROOT / "benchmarks" / "results"
-TABLE, PLOT = RESULTS / "peers.md", ROOT / "docs" / "peers.svg"
+PLOT = ROOT / "docs" / "peers.svg"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +32,7 @@ FIGURES = (
     Figure("async_per_s", "async", "Async no-op jobs/s", more_is_better=True),
     Figure("wait_per_s", "wait", "Async 10 ms jobs/s", more_is_better=True),
     Figure("one_per_s", "one", "Single enqueues/s", more_is_better=True),
-    Figure("many_per_s", "drain", "Bulk enqueues/s", more_is_better=True),
+    Figure("many_per_s", "many", "Bulk enqueues/s", more_is_better=True),
     Figure("retry_per_s", "retry", "Jobs that fail once, per second", more_is_better=True),
     Figure("uneven_per_s", "uneven", "Jobs/s if every 25th takes 20 ms", more_is_better=True),
     Figure("pickup_p50_ms", "times", "Start latency, p50 ms", 1),
@@ -139,7 +138,8 @@ def ratios(result: dict[str, Any]) -> str:
 
 def by_size(result: dict[str, Any]) -> str:
     """Return a Markdown table that compares batchq on Redis with the best other system, for each size of job."""
-    lines = ["| Jobs per CPU-second of the workers and Redis | batchq | Best other | Ratio |", "|---|---|---|---|"]
+    head = ["| Jobs per CPU-second of the workers and Redis | batchq | Best other | Ratio |", "|---|---|---|---|"]
+    lines = []
     for figure in SIZES:
         found = column(result, figure)
         others = [name for name in found if name not in OURS + IN_FILES]
@@ -150,7 +150,7 @@ def by_size(result: dict[str, Any]) -> str:
         if not (is_sure(result, "batchq", figure) and is_sure(result, best, figure)):
             ratio = f"({ratio})"
         lines.append(f"| {figure.head} | {found['batchq']:,.0f} | {found[best]:,.0f} ({label(best)}) | {ratio} |")
-    return "\n".join(lines)
+    return "\n".join(head + lines) if lines else ""
 
 
 def origin(result: dict[str, Any]) -> str:
@@ -172,7 +172,8 @@ def details(result: dict[str, Any]) -> str:
         versions = ", ".join(f"{package} {version}" for package, version in told.get("versions", {}).items())
         by: dict[str, list[str]] = {}
         for question, configuration in told["asked"].items():
-            by.setdefault(told["about"][configuration], []).append(question)
+            if question in result["runs"].get(name, {}):
+                by.setdefault(told["about"][configuration], []).append(question)
         how = "; ".join(f"{about} ({', '.join(asked)})" if len(by) > 1 else about for about, asked in by.items())
         heading = f"**{label(name)}**{f' ({versions})' if versions else ''}"
         lines.append(f"- {heading}: {how}. {told['note']} Rounds: {rounds(result, name)}.")
@@ -191,17 +192,19 @@ def used_by_others(result: dict[str, Any]) -> str:
     return f"Other processes used {statistics.median(found):.0f} % of a core (median), {max(found):.0f} % at most."
 
 
-def publish(result: dict[str, Any]) -> None:
-    """Write the results table and the plot."""
-    TABLE.parent.mkdir(exist_ok=True)
+def publish(result: dict[str, Any], path: Path) -> None:
+    """Write the tables to `path`. Also write the plot, if the results have all its figures."""
     head = f"# batchq compared with other job queues\n\n{origin(result)}. {used_by_others(result)} {DISQUIET}.\n"
     note = "There are two workers, and Redis has no persistence. Unless stated, a job has about 100 bytes of JSON.\n"
-    TABLE.write_text(f"{head}{note}\n{table(result)}\n\n{ratios(result)}\n\n{by_size(result)}\n\n{details(result)}\n")
-    PLOT.write_text(plot.panels(_panels(result), origin(result)))
+    parts = [head + note, table(result), ratios(result), by_size(result), details(result)]
+    path.write_text("\n\n".join(part.rstrip() for part in parts if part) + "\n")
+    panels = _panels(result)
+    if all(panel.bars for panel in panels):
+        PLOT.write_text(plot.panels(panels, origin(result)))
 
 
 def _panels(result: dict[str, Any]) -> list[plot.Panel]:
-    chosen = ("drain_per_s", "many_per_s", "pickup_p99_ms", "late_p99_ms", "bytes_a_job", "idle_mib")
+    chosen = ("drain_per_s", "push_drain_per_s", "pickup_p99_ms", "late_p99_ms", "bytes_a_job", "idle_mib")
     made = []
     for figure in FIGURES:
         if figure.name in chosen:

@@ -46,8 +46,8 @@ class System:
         return not self.asked or question in self.asked
 
     def configuration(self, question: str) -> str:
-        # Most of the uneven jobs do nothing.
-        if question == "uneven" or question in PAYLOADS:
+        # All or most of these jobs do nothing.
+        if question in ("many", "uneven") or question in PAYLOADS:
             question = "drain"
         return self.best.get(question, next(iter(self.about)))
 

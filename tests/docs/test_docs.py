@@ -268,9 +268,10 @@ def test_readme_figures_match_the_benchmark_results() -> None:
         text = path.read_text("utf-8").lower().replace("**", "").replace(" ms |", " |")
         return {name: rest.split(" | ") for name, rest in re.findall(r"^\| ([^|]+) \| (\d.*) \|$", text, re.M)}
 
-    measured, shown = rows(ROOT / "benchmarks" / "results" / "peers.md"), rows(ROOT / "README.md")
+    peers, enqueues = (rows(ROOT / "benchmarks" / "results" / name) for name in ("peers.md", "enqueues.md"))
+    shown = rows(ROOT / "README.md")
     shown["batchq"], shown["batchq, spool"] = shown.pop("batchq on redis"), shown.pop("batchq on a spool")
-    assert shown == {name: [measured[name][column] for column in (0, 1, 4, 5, 9)] for name in shown}
+    assert shown == {name: [*peers[name][:2], peers[name][7], *enqueues[name]] for name in shown}
 
 
 def test_entry_pages_link_to_existing_files() -> None:

@@ -7,7 +7,7 @@ ABOUT = {"default": "batchq start -n N on a spool with durability=process"}
 BEST: dict[str, str] = {}
 NOTE = "Jobs in files, nothing synced."
 SPOOL = True
-ASKED = ("drain",)
+ASKED = ("many", "drain")
 
 os.environ["BATCHQ_DURABILITY"] = "process"
 

@@ -10,7 +10,7 @@ ABOUT = {"default": "huey_consumer -k process -w N on SqliteHuey with fsync, res
 BEST: dict[str, str] = {}
 NOTE = "Jobs in files, synced to disk. No acknowledgement: a job whose worker is killed is lost."
 SPOOL = True
-ASKED = ("one", "drain")
+ASKED = ("one", "many", "drain")
 
 from huey import SqliteHuey  # noqa: E402
 

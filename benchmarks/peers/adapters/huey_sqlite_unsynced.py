@@ -7,7 +7,7 @@ ABOUT = {"default": "huey_consumer -k process -w N on SqliteHuey without fsync, 
 BEST: dict[str, str] = {}
 NOTE = "Jobs in files, nothing synced. No acknowledgement: a job whose worker is killed is lost."
 SPOOL = True
-ASKED = ("drain",)
+ASKED = ("many", "drain")
 
 os.environ["PEERS_SYNCED"] = "no"
 
