@@ -116,6 +116,13 @@ def test_the_advice_for_a_repeated_import_runs_its_rows_again(command, flags):
     assert command(*same, *kept, *added.split()).ended(0).lines[-1]["enqueued"] == 1
 
 
+def test_the_advice_for_repeated_envelopes_runs_their_jobs_again(spool):
+    same = ("import", spool.write("a.ndjson", '{"id": "a", "job": "load"}\n'), "--envelope", "--json")
+    spool.run(*same).ended(0)
+    advice = spool.run(*same).ended(0, "was imported before").err
+    assert spool.run(*same, *re.findall(r"--[\w-]+", advice)).ended(0).lines[-1]["enqueued"] == 1
+
+
 @pytest.mark.parametrize("flags", [[], ["--types", "handler"]])
 def test_the_remedy_for_a_file_without_a_header_converts_its_cells(command, spool, flags):
     spool.write("bare.csv", "1,false\n2,true\n")
