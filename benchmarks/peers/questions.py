@@ -31,7 +31,7 @@ def one(trial: Trial, args: argparse.Namespace) -> Figures:
 
 
 def many(trial: Trial, args: argparse.Namespace) -> Figures:
-    """One producer in bulk. A system without a bulk call runs the same loop as in `one`."""
+    """One producer in bulk. A system without a bulk call runs a loop of single calls."""
     sent = _fill(trial, args)
     return {"many_per_s": sent["jobs"] / sent["seconds"]}
 
