@@ -39,12 +39,12 @@ def quiet_log(caplog):
     caplog.set_level(logging.CRITICAL, "batchq")
 
 
-def simulate(kind, seed, folder, servers):
+def simulate(kind, seed, folder, servers, report_progress=lambda: None):
     """Run one seed, and return the events that happened. Print its trace if it fails."""
     backend = Backend(kind, folder, "simulation", servers)
     world = World(backend, folder / "fallback", seed, PARTS)
     try:
-        world.run()
+        world.run(report_progress)
         assert not world.broken, "\n".join(f"{promise}: {description}" for promise, description in world.broken)
     except (Exception, pytest.fail.Exception) as error:
         print(*world.trace, sep="\n")
@@ -57,8 +57,8 @@ def simulate(kind, seed, folder, servers):
 
 
 def simulate_with_timeout(kind, seed, folder, servers):
-    with time_limit(seed):
-        return simulate(kind, seed, folder, servers)
+    with time_limit(seed) as report_progress:
+        return simulate(kind, seed, folder, servers, report_progress)
 
 
 def test_outbox_is_simulated():

@@ -260,13 +260,14 @@ class World:
 
     # -- the run
 
-    def run(self):
+    def run(self, report_progress=lambda: None):
         with self.exits:
             self.exits.enter_context(manual_time(self.backend._clock, self._sleep))
             self._set_up()
             for _ in range(STEPS):
                 self._step(self.parts)
-            self._recover()
+                report_progress()
+            self._recover(report_progress)
             self.tell("check_end")
 
     def _set_up(self):
@@ -300,13 +301,14 @@ class World:
         [action] = self.rng.choices(list(weights), list(weights.values()))
         action()
 
-    def _recover(self):
+    def _recover(self, report_progress):
         self.log("recovery")
         until_ms, pause_ms = self.now_ms + RECOVERY_MS, 500
         while self.now_ms < until_ms:
             runs = self.seen.total()
             self.advance(pause_ms)
             self.tell("recover")
+            report_progress()
             if not any(part.has_work() for part in self.parts):
                 return
             if self.broken:
