@@ -5,7 +5,8 @@ from tasks import app, record
 from batchq import Breaker, Dead
 
 
-@app.job(queue="woken", breaker=Breaker(failures=1))
+# On a busy machine, a worker would release its prefetched jobs, which then go to the back of the limiter's line.
+@app.job(queue="woken", breaker=Breaker(failures=1), batch_claim=False)
 def follow_circuit(label):
     record(label)
 
