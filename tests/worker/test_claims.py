@@ -177,17 +177,10 @@ def test_pool_uses_few_connections_and_survives_maxclients(serve: Serve, rig_on:
     rig.until(drained, "all are done")
     # Two per process, including a replacement worker, and the test's own connections.
     assert most <= (4 + 1 + 1) * 2 + 4 + 2
-    other_clients = []
-    for _ in range(30):
-        other_client = server_of(rig)
-        try:
-            other_client.ping()
-        except Exception:  # noqa: BLE001 - no room is left
-            break
-        other_clients.append(other_client)
+    # Filling the free slots would not do, because a recycled worker may free another at any time.
+    client.config_set("maxclients", 1)
     assert "max number of clients" in call(rig, "status").ended(4).err
-    for other_client in other_clients:
-        other_client.close()
+    client.config_set("maxclients", 30)
     rig.until_started(rig.enqueue("work", queue="q3"))
     assert pool.process.poll() is None
     assert pool.stop() == 0

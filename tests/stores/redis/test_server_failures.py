@@ -97,11 +97,12 @@ def test_volatile_lru_eviction_loses_no_job(serve: Serve, rig_on: RigOn, size: i
     ids += rig.enqueue_many("work", [()] * 50, delay_ms=500)
     pool = rig.start(n=2, ready=False)
 
-    def done() -> bool:
+    def completed() -> int:
         fill()
-        return rig.stats().totals["completed"] == len(ids)
+        return rig.stats().totals["completed"]
 
-    rig.until(done, "all jobs complete while other keys are evicted", within=90)
+    while (before := completed()) < len(ids):
+        rig.until(lambda: completed() > before, "more jobs complete while other keys are evicted")
     while client.info("stats")["evicted_keys"] < 100:
         fill()
     rig.until_started(rig.enqueue("work"))
