@@ -113,8 +113,15 @@ class Trial:
         if outcomes:
             self.events.append("withheld" if threading.current_thread().name == "batchq-withheld" else "recorded")
             self.app.store.exchange = self.exchange
-            self.app.enqueue("next")
+            self.enqueue_next()
         return reply
+
+    def enqueue_next(self):
+        """A concurrent worker may have begun its current claim before the job ended, so that must not find the job."""
+        if threading.current_thread().name.startswith("batchq-store"):
+            self.worker._store_thread.submit(self.app.enqueue, "next")
+        else:
+            self.app.enqueue("next")
 
 
 if __name__ == "__main__":
