@@ -5,8 +5,7 @@ from tasks import app, record
 from batchq import Breaker, Dead
 
 
-# On a busy machine, a worker would release its prefetched jobs, which then go to the back of the limiter's line.
-@app.job(queue="woken", breaker=Breaker(failures=1), batch_claim=False)
+@app.job(queue="woken", breaker=Breaker(failures=1))
 def follow_circuit(label):
     record(label)
 

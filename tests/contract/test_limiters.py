@@ -51,12 +51,9 @@ def test_every_outcome_frees_the_slot(store: Store, outcome_name: str) -> None:
     }
     assert acknowledge(store, outcomes[outcome_name]) is ResultCode.OK
     claims = store.claim(Q, "w1", 1, 1).claims
-    if outcome_name == "release":
-        # The released job is claimed first, and leaves the slot to the woken one.
-        assert (ids(claims), request_admission(store, claims, LIMIT_TWO)) == (["a"], [ResultCode.PARKED])
-        claims = store.claim(Q, "w1", 1, 1).claims
     assert request_admission(store, claims, LIMIT_TWO) == [ResultCode.OK]
-    assert ids(claims) == ["c"]
+    # A released job keeps its place, so it takes the slot again.
+    assert ids(claims) == (["a"] if outcome_name == "release" else ["c"])
 
 
 def test_recovering_a_dead_worker_frees_its_slots(store: Store) -> None:
