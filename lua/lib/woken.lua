@@ -71,14 +71,14 @@ function woken.first_rank(state)
   end
 end
 
--- Returns whether the limiter has woken a job, claimed or not, with at least the priority of this one.
-function woken.has_peer(name, id)
+-- Returns whether the limiter has woken a job, claimed or not, with at least this one's priority plus a margin.
+function woken.has_peer(name, id, margin)
   local first_rank = first_entry(name, UNCLAIMED)
   if not first_rank then return false end
   local _, rank = lines.parse(lines.of_job(name, id))
-  if first_rank <= rank then return true end
+  if tonumber(first_rank) <= tonumber(rank) - margin then return true end
   local claimed_rank = first_entry(name, CLAIMED)
-  return claimed_rank ~= nil and claimed_rank <= rank
+  return claimed_rank ~= nil and tonumber(claimed_rank) <= tonumber(rank) - margin
 end
 
 -- Returns whether the limiter has woken a job with a higher priority than this one, or with the same and an earlier

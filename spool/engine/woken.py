@@ -80,12 +80,12 @@ def keep_ahead(tx: QueueTransaction, name: str) -> None:
     ready.move_ahead(tx, [seq for _, seq in sorted(misplaced)])
 
 
-def has_peer(tx: QueueTransaction, name: str, job_id: str) -> bool:
-    """Return whether the limiter has woken a job, claimed or not, with at least the priority of this one."""
+def has_peer(tx: QueueTransaction, name: str, job_id: str, margin: int) -> bool:
+    """Return whether the limiter has woken a job, claimed or not, with at least this one's priority plus a margin."""
     if (first := _first(tx, name)) is None:
         return False
     claimed = _first(tx, name, _CLAIMED + _LOWEST_RANK) or first
-    return max(first.priority, claimed.priority) >= lines.of_job(tx, name, job_id).priority
+    return max(first.priority, claimed.priority) >= lines.of_job(tx, name, job_id).priority + margin
 
 
 def has_earlier(tx: QueueTransaction, name: str, job_id: str, position: int | None) -> bool:

@@ -85,6 +85,18 @@ def test_job_yields_to_a_higher_priority(store):
     assert run_all(store, LOCK) == ["high1", "high2", "low", "later"]
 
 
+@pytest.mark.parametrize(("priority", "first"), [(1, "woken"), (0, "released"), (-1, "released")])
+def test_job_leaves_the_last_permit_only_to_a_woken_job_of_a_higher_priority(store, priority, first):
+    put(store, "released")
+    running = claim_and_admit(store, LOCK)
+    put(store, a_job("woken", priority=priority))
+    assert claim_and_admit(store, LOCK) == []
+    release(store, running)
+    claims = sorted(take(store, want=2), key=lambda claim: claim.id == "woken")
+    codes = request_admission(store, claims, LOCK)
+    assert [claim.id for claim, code in zip(claims, codes, strict=True) if code is ResultCode.OK] == [first]
+
+
 @pytest.mark.parametrize("ending", ["failed", "snoozed"])
 def test_place_is_lost_with_any_other_outcome(store, clock, ending):
     put(store, *"abcd")
