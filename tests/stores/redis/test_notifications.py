@@ -1,0 +1,113 @@
+"""A claim removes the notifications of a queue that it empties, and no wake-up is lost.
+
+No worker waits in these tests, so each is like one that is about to: a queue with work must have a notification.
+"""
+
+import subprocess
+import sys
+from contextlib import ExitStack
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from batchq import App
+from batchq.stores.redis.scripts import Keys
+from tests.compat.deployment import V0_12, Deployment, has_commit
+from tests.stores.redis import random_host
+from tests.stores.redis.random_host import QUEUES, Host
+from tests.support.operations import register_worker, take
+from tests.support.seeds import asked_seeds, limits_each_seed, time_limit
+from tests.support.servers import flavours
+from tests.support.topology import Watched
+from tests.support.waiting import until
+
+CALLS_PER_QUEUE = 150
+
+
+@pytest.fixture
+def new_host(prefix):
+    def new(url, name):
+        host = Host(url, prefix, name)
+        exits.callback(host.app.close)
+        return host
+
+    with ExitStack() as exits:
+        yield new
+
+
+def check_random_calls(client, prefix, hosts):
+    for seed in asked_seeds("0"):
+        with time_limit(seed):
+            for queue in QUEUES:
+                check_queue(client, Keys(prefix), queue, hosts, seed)
+
+
+def check_queue(client, keys, queue, hosts, seed):
+    rng = Random(f"{seed} {queue}")
+    wake, dead_calls = keys.of(queue, "wake"), keys.of(queue, "dead_calls")
+    ready = [keys.of(queue, name) for name in ("pending", "prioritized", "turns")]
+    for number in range(CALLS_PER_QUEUE):
+        # A worker that is notified of `on_dead` calls stays until they have run, so it passes nothing on.
+        is_notified = rng.random() < 0.3 and not client.exists(dead_calls) and client.lpop(wake)
+        name = rng.choice(hosts).call(queue, None if is_notified else rng.getrandbits(32))
+        if client.exists(dead_calls, *ready):
+            assert client.exists(wake), f"seed {seed}: call {number} ({name}) left {queue} without a notification"
+
+
+@pytest.mark.parametrize("want", [1, 5])
+@pytest.mark.parametrize("options", [{}, {"priority": 5}, {"group": "g"}], ids=["plain", "priority", "group"])
+def test_claim_of_the_last_job_removes_the_notifications(redis_server, prefix, options, want):
+    wake = Keys(prefix).of("mail", "wake")
+    with App(redis_server.url, prefix=prefix, fallback=False) as app:
+        register_worker(app.store, queue="mail")
+        for _ in range(10):
+            app.enqueue("work", queue="mail", **options)
+        assert len(take(app.store, want=9, queue="mail")) == 9
+        assert redis_server.client.exists(wake)
+        assert len(take(app.store, want=want, queue="mail")) == 1
+        assert not redis_server.client.exists(wake)
+
+
+@pytest.mark.gate
+@limits_each_seed
+def test_no_wakeup_is_lost(redis_server, prefix, new_host):
+    check_random_calls(redis_server.client, prefix, [new_host(redis_server.url, f"w{n}") for n in range(3)])
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@limits_each_seed
+def test_no_wakeup_is_lost_beside_a_host_with_0_12(redis_server, prefix, new_host, tmp_path):
+    """That release leaves the notifications of an emptied queue in place."""
+    if not has_commit(V0_12):
+        pytest.skip("needs the git history")
+    deployment = Deployment(tmp_path, redis_server.url, prefix)
+    deployment.install_commit(V0_12)
+    command = [sys.executable, "-P", random_host.__file__, redis_server.url, prefix, "old"]
+
+    def call(queue, seed):
+        print(queue, seed, file=old.stdin, flush=True)
+        name = old.stdout.readline().strip()
+        assert name, "the host with 0.12.0 has exited"
+        return name
+
+    with subprocess.Popen(command, env=deployment.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as old:
+        check_random_calls(redis_server.client, prefix, [SimpleNamespace(call=call), new_host(redis_server.url, "new")])
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@limits_each_seed
+@pytest.mark.parametrize("flavour", flavours())
+def test_no_wakeup_is_lost_across_a_sentinel_failover(request, flavour, prefix, new_host):
+    watched = Watched(flavour)
+    request.addfinalizer(watched.stop)
+    hosts = [new_host(watched.url, f"w{n}") for n in range(3)]
+    check_random_calls(watched.primary.client, prefix, hosts)
+    watched.primary.client.set("last write", 1)
+    until(lambda: watched.replica.client.exists("last write"), "the replica has every write")
+    watched.detect_failures()
+    watched.primary.kill()
+    watched.until_promoted()
+    check_random_calls(watched.replica.client, prefix, hosts)
