@@ -4,7 +4,6 @@ The seed decides the canvases and the faults, but not their timing. To try other
 range such as 0-20.
 """
 
-import os
 import random
 from contextlib import suppress
 from urllib.parse import urlsplit
@@ -15,6 +14,7 @@ import pytest
 from tests.support.celery_site import opened
 from tests.support.dependencies import require
 from tests.support.proxy import Proxy
+from tests.support.seeds import asked_seeds
 from tests.support.waiting import until
 
 require("celery")
@@ -23,7 +23,7 @@ from celery import chain, chord, exceptions  # noqa: E402
 
 from tests.support.celery_faults import MOMENTS, SOURCE, is_drained, step, undo  # noqa: E402
 
-FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0").partition("-")
+SEEDS = asked_seeds("0")
 FLAGS = ("--lease", "1s", "--max-crashes", "100", "--max-lost", "100")
 CANVASES, KILLS = 5, 4
 
@@ -96,7 +96,7 @@ def check_chord(site, members, body):
         assert (runs, result.state) == ([], "FAILURE"), body
 
 
-@pytest.mark.parametrize("seed", range(int(FIRST), int(LAST or FIRST) + 1))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_each_step_has_one_outcome(hosts, seed):
     site, proxy, near, far = hosts
     rng, chains, chords = random.Random(seed), {}, []

@@ -3,7 +3,6 @@
 To try other seeds, set BATCHQ__TEST_SEEDS to a range such as 100-600.
 """
 
-import os
 import random
 from collections import Counter
 from contextlib import contextmanager
@@ -19,8 +18,9 @@ from batchq.core.states import COUNTED, State
 from batchq.job import Completed, Released, pack_row
 from batchq.stores.redis.store import RedisStore
 from tests.support.operations import DAY_MS, OUTCOMES, Q, a_job, listed, put, register_worker, retried, take
+from tests.support.seeds import asked_seeds, limits_each_seed, time_limit
 
-FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-1").partition("-")
+SEEDS = asked_seeds("0-1")
 PAGE = 4
 
 
@@ -149,6 +149,7 @@ def by_cursor(store, state):
 
 
 @pytest.mark.gate
+@limits_each_seed
 @pytest.mark.parametrize(
     ("read", "state"),
     [
@@ -159,10 +160,10 @@ def by_cursor(store, state):
 )
 def test_each_job_that_stays_is_listed_once(clock, read, state):
     checked = 0
-    for seed in range(int(FIRST), int(LAST or FIRST) + 1):
+    for seed in SEEDS:
         store = clock.open()
         traffic = Traffic(store, clock, state, seed)
-        with before_each_round_trip(store, traffic.step):
+        with time_limit(seed), before_each_round_trip(store, traffic.step):
             seen = Counter(job.id for job in islice(read(store, state), 1000))
         assert seen.total() < 1000, f"seed {seed} does not end"
         assert traffic.stayed - seen.keys() == set(), f"seed {seed} missed jobs"

@@ -5,7 +5,6 @@
 To try other seeds, set BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
 """
 
-import os
 from collections import Counter
 
 import pytest
@@ -14,11 +13,9 @@ from batchq.core.options import OPTIONS, JobOptions
 from tests.contract.machine.backlogs import BacklogSimulation
 from tests.contract.machine.calls import DRAWN, DRAWN_LIMITERS, NOT_STORED
 from tests.contract.machine.simulation import Simulation
-from tests.support.seeds import limits_each_seed, time_limit
+from tests.support.seeds import ARE_SEEDS_ASKED, asked_seeds, limits_each_seed, time_limit
 
 STEPS = 300
-ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
-FIRST, _, LAST = (ASKED_SEEDS or "0-11").partition("-")
 
 #: Results that the default seeds must reach, or the test has stopped testing them.
 MUST_HAPPEN = {
@@ -41,7 +38,7 @@ def test_every_option_that_reaches_the_store_is_drawn():
 @limits_each_seed
 def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_clock, tmp_path):
     seen = Counter()
-    for seed in range(int(FIRST), int(LAST or FIRST) + 1):
+    for seed in asked_seeds("0-11"):
         simulation = Simulation(backend, host_clock, tmp_path / "fallback", seed)
         try:
             with time_limit(seed):
@@ -51,7 +48,7 @@ def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_cloc
             error.add_note(f"To repeat this run, set BATCHQ__TEST_SEEDS={seed}.")
             raise
         seen += simulation.seen
-    assert ASKED_SEEDS or MUST_HAPPEN - seen.keys() == set()
+    assert ARE_SEEDS_ASKED or MUST_HAPPEN - seen.keys() == set()
 
 
 @pytest.mark.gate
@@ -59,7 +56,7 @@ def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_cloc
 def test_store_agrees_with_the_model_about_paced_backlogs(backend, host_clock, tmp_path):
     """A circuit rarely opens twice in the runs above."""
     paces = set()
-    for seed in range(int(FIRST), int(LAST or FIRST) + 1) if ASKED_SEEDS else range(2):
+    for seed in asked_seeds("0-1"):
         simulation = BacklogSimulation(backend, host_clock, tmp_path / "fallback", seed)
         try:
             with time_limit(seed):
@@ -69,4 +66,4 @@ def test_store_agrees_with_the_model_about_paced_backlogs(backend, host_clock, t
             error.add_note(f"To repeat this run, set BATCHQ__TEST_SEEDS={seed}.")
             raise
         paces |= simulation.paces
-    assert ASKED_SEEDS or len(paces) >= 5
+    assert ARE_SEEDS_ASKED or len(paces) >= 5

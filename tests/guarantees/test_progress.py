@@ -3,7 +3,6 @@
 To try other seeds, set BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
 """
 
-import os
 import random
 
 import pytest
@@ -11,18 +10,16 @@ import pytest
 from batchq import Limit
 from tests.guarantees.progress.schedulers import MAX_WAIT_AFTER_CHANGE_MS, Naive, OnStore
 from tests.guarantees.progress.workloads import HOUR, MINUTE, SECOND, Job, Workload, draw_workload, key_of
+from tests.support.seeds import ARE_SEEDS_ASKED, asked_seeds
 from tests.support.servers import flavours
 from tests.support.stores import Backend
-
-ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
 
 
 def seeded_runs():
     """The memory store has the spool's engine. By default, only one of its seeds is not `slow`."""
-    first, _, last = (ASKED_SEEDS or "0-11").partition("-")
     for kind in ("memory", *flavours()):
-        for seed in range(int(first), int(last or first) + 1):
-            is_slow = not ASKED_SEEDS and (kind, seed) != ("memory", 1)
+        for seed in asked_seeds("0-11"):
+            is_slow = not ARE_SEEDS_ASKED and (kind, seed) != ("memory", 1)
             yield pytest.param(kind, seed, marks=[pytest.mark.slow] if is_slow else [])
 
 

@@ -4,6 +4,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,8 @@ from batchq import current_job
 from tests.support import transaction_scripts
 from tests.support.dependencies import require
 from tests.support.program import Program
-from tests.support.transaction_scripts import MAX_WRITES, SEEDS, check_seeds
+from tests.support.seeds import asked_seeds, limits_each_seed, time_limit
+from tests.support.transaction_scripts import MAX_WRITES
 
 require("sqlalchemy")
 
@@ -20,7 +22,9 @@ import sqlalchemy as sa  # noqa: E402
 from sqlalchemy import orm  # noqa: E402
 from sqlalchemy.ext import declarative  # noqa: E402
 
-pytestmark = [pytest.mark.gate, pytest.mark.slow_variants("postgres|False$")]
+pytestmark = [pytest.mark.gate, pytest.mark.slow_variants("postgres|False$"), limits_each_seed]
+SEEDS = asked_seeds("0-11")
+check_seeds = partial(transaction_scripts.check_seeds, seeds=SEEDS, time_limit=time_limit)
 IS_VERSION_1 = sa.__version__.startswith("1.")
 
 
@@ -209,8 +213,9 @@ class Database:
 
 connection.cursor().execute("create table numbers (id integer primary key)")
 Database().write(0, "statement")
-scripts.check_seeds(Database())
-print(len(scripts.SEEDS))
+seeds = [int(seed) for seed in sys.argv[3:]]
+scripts.check_seeds(Database(), seeds=seeds)
+print(len(seeds))
 """
 
 
@@ -218,5 +223,6 @@ print(len(scripts.SEEDS))
 def test_django(request, tmp_path, starts_processes, backend):
     env = request.getfixturevalue("postgres").env if backend == "postgresql" else {}
     files = {"scripts.py": Path(transaction_scripts.__file__).read_text()}
-    program = Program(tmp_path, files, BATCHQ__TEST_SEEDS=f"{SEEDS[0]}-{SEEDS[-1]}", **env)
-    assert int(program.run("-c", DJANGO, backend, env.get("PGDATABASE", ":memory:")).stdout) == len(SEEDS)
+    program = Program(tmp_path, files, **env)
+    done = program.run("-c", DJANGO, backend, env.get("PGDATABASE", ":memory:"), *map(str, SEEDS))
+    assert int(done.stdout) == len(SEEDS)

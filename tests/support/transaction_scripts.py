@@ -1,18 +1,15 @@
 """Seeded jobs that mix steps, checkpoints, savepoints, commits, rollbacks and a failure.
 
 Each step or checkpoint follows a write of its own number. The database alone says which of them must have been saved.
-To try other seeds, set BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
+A test copies this file into a Django program, so it imports nothing from the tests.
 """
 
-import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import count
 from random import Random
 
 from batchq import App, current_job
 
-FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-11").partition("-")
-SEEDS = range(int(FIRST), int(LAST or FIRST) + 1)
 #: A script writes fewer numbers than this.
 MAX_WRITES = 30
 
@@ -66,7 +63,7 @@ class Script:
             job.checkpoint(number)
 
 
-def check_seeds(database, handler=lambda function: function(current_job())):
+def check_seeds(database, handler=lambda function: function(current_job()), *, seeds, time_limit=nullcontext):
     """`handler` is a job's function. It must call its argument with the job."""
     app = App("memory:")
     calls = []
@@ -76,11 +73,12 @@ def check_seeds(database, handler=lambda function: function(current_job())):
         return handler(calls.pop())
 
     with app.testing(inline=True):
-        for seed in SEEDS:
+        for seed in seeds:
             script = Script(seed, database)
             calls += [script.run, lambda job: database.prepare()]
-            assert work.enqueue().status() != "dead"
-            job = work.enqueue().get()
+            with time_limit(seed):
+                assert work.enqueue().status() != "dead"
+                job = work.enqueue().get()
             story = f"seed {seed}: {' '.join(script.trace)}"
             assert job.errors[0]["error"] == "the end", (story, job.errors)
             written = sorted(database.written())

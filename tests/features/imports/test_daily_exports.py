@@ -4,7 +4,6 @@ To try other seeds, set BATCHQ__TEST_SEEDS to a range such as 100-600, or to the
 """
 
 import json
-import os
 import random
 import warnings
 from collections import Counter
@@ -23,12 +22,12 @@ from batchq.features.imports.reports.queries import find_import
 from batchq.features.imports.reports.tables import failed_table
 from batchq.job import Buried, Completed, Retried, pack_error
 from tests.features.imports.helpers import OPTIONS, lose_data, purge
+from tests.support.seeds import ARE_SEEDS_ASKED, asked_seeds
 from tests.support.servers import flavours
 
-FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-5").partition("-")
 SEEDS = [
-    pytest.param(seed, marks=[pytest.mark.slow] if seed > 1 and "BATCHQ__TEST_SEEDS" not in os.environ else [])
-    for seed in range(int(FIRST), int(LAST or FIRST) + 1)
+    pytest.param(seed, marks=[pytest.mark.slow] if seed > 1 and not ARE_SEEDS_ASKED else [])
+    for seed in asked_seeds("0-5")
 ]
 ERROR = pack_error("ValueError", "refused", attempt=1, at_ms=1)
 #: The quantities whose job dies, whose job waits for a retry, and whose row is rejected.

@@ -1,6 +1,5 @@
 """Seeded files are imported with and without packs, under faults. The results must agree."""
 
-import os
 import random
 from unittest.mock import patch
 
@@ -10,11 +9,11 @@ from batchq import StoreUnavailable
 from tests.features.imports.loading import Killed, Loader, table
 from tests.support.imports import interrupt, on
 from tests.support.pools import STORES, rig  # noqa: F401
+from tests.support.seeds import asked_seeds
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
-FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0").partition("-")
-SEEDS = range(int(FIRST), int(LAST or FIRST) + 1)
+SEEDS = asked_seeds("0")
 KINDS = ("invalid", "bad", "failing", "refused", "flaky", "early", "slow", "poison")
 SIZE = 50
 OWNER = {"group": "acme {1}", "weight": 2, "metadata": {"tenant": 7}, "priority": 3}
