@@ -18,6 +18,7 @@ from batchq.job import IdempotencyKey, NewJob, Released, new_id, pack_row
 from batchq.stores.redis.store import RedisStore
 from tests.stores.redis.users import url_of
 from tests.support.drive import check, drive
+from tests.support.operations import is_notified
 from tests.support.outages import documented_rights
 from tests.support.rig import Rig
 from tests.support.servers import Server
@@ -63,9 +64,11 @@ def test_documented_acl_is_sufficient_and_minimal(serve: Serve, prefix: str) -> 
     store.first_ended("mail", State.DEAD, 1, "after")
     store.leases("mail")
     store.queues()
-    waiter = store.wake_waiter(["mail"])
-    waiter.arm()
-    waiter.close()
+    store.notify("mail")
+    with closing(store.wake_waiter(["mail"])) as waiter:
+        # Only its reply shows that the server has run the BLPOP.
+        waiter.arm()
+        assert is_notified(waiter)
     store.register("mail", "w9", 60_000)
     store.enqueue("mail", [a_job()])
     [claim] = store.claim("mail", "w9", 1, 0).claims
