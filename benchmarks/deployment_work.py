@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import random
 import struct
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import payloads
@@ -15,6 +17,8 @@ SYSTEM = os.environ["BENCHMARK_SYSTEM"]
 URL = os.environ["BENCHMARK_URL"]
 QUEUES = os.environ["BENCHMARK_QUEUES"].split(",")
 WAIT_S = float(os.environ["BENCHMARK_WAIT_S"])
+#: A single thread would keep the jobs a round trip apart.
+SENDING_THREADS = 8
 ledger = os.open(os.environ["BENCHMARK_LEDGER"], os.O_WRONLY | os.O_APPEND)
 
 
@@ -51,13 +55,28 @@ app, senders = create()
 
 
 def produce(jobs: int, gap_s: float) -> None:
+    """Send jobs at random, with this mean gap. If it is 0, send a backlog to the queues in turn."""
     order = payloads.order()
-    due_at = time.monotonic()
-    for number in range(jobs):
-        time.sleep(max(0, due_at - time.monotonic()))
+
+    def send(number: int) -> None:
         senders[number % len(senders)](time.time(), order)
-        # The first calls connect. Catching up after them would send a burst.
-        due_at = max(due_at + gap_s, time.monotonic())
+
+    if not gap_s:
+        for number in range(jobs):
+            send(number)
+        return
+    # The first call imports and connects. Catching up after it would send a burst.
+    send(0)
+    rng = random.Random(1)
+    calls = []
+    due_at = time.monotonic()
+    with ThreadPoolExecutor(SENDING_THREADS) as threads:
+        for _ in range(jobs - 1):
+            due_at += rng.expovariate(1 / gap_s)
+            time.sleep(max(0, due_at - time.monotonic()))
+            calls.append(threads.submit(send, int(rng.random() * len(senders))))
+    for call in calls:
+        call.result()
 
 
 if __name__ == "__main__":
