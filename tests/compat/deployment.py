@@ -33,8 +33,9 @@ RELEASES = (
     "996cd0d",
     "04c108c",
     "e0d7af1",
+    "6eb0fd5",
 )
-V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11 = RELEASES
+V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12 = RELEASES
 #: The application modules that each deployment gets.
 APPS = (
     "tasks.py",
@@ -47,6 +48,7 @@ APPS = (
     "tasks_0_8.py",
     "tasks_0_9.py",
     "tasks_0_10.py",
+    "tasks_0_12.py",
     "tagged_tasks.py",
     "value_tasks.py",
     "outbox_tasks.py",

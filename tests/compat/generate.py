@@ -13,7 +13,21 @@ from tests.support.servers import Server
 from tests.support.shell import clear_settings
 
 from . import scenario_0_4, snapshot
-from .deployment import HERE, RELEASES, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, Deployment, releases_since
+from .deployment import (
+    HERE,
+    RELEASES,
+    V0_4,
+    V0_5,
+    V0_6,
+    V0_7,
+    V0_8,
+    V0_9,
+    V0_10,
+    V0_11,
+    V0_12,
+    Deployment,
+    releases_since,
+)
 from .surface import LIBRARIES
 
 SNAPSHOTS = (
@@ -31,6 +45,7 @@ SNAPSHOTS = (
     *(f"{commit}-{store}-0_9" for commit in releases_since(V0_9) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_10" for commit in releases_since(V0_10) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_11" for commit in releases_since(V0_11) for store in ("spool", "redis")),
+    *(f"{commit}-{store}-0_12" for commit in releases_since(V0_12) for store in ("spool", "redis")),
 )
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"
