@@ -17,3 +17,11 @@ def instances_of(*classes: object) -> list[Any]:
     fill = map(heap.extend, map(call, [gc.get_objects]))
     search = compress(heap, map(kinds.__contains__, map(id, map(type, heap))))
     return [one for one in list(chain(fill, search, map(list.clear, [heap]))) if one is not None]
+
+
+def with_subclasses(base: type) -> list[type]:
+    """Return a class and all that derive from it. Testing each object with `isinstance` would evaluate lazy proxies."""
+    classes = [base]
+    for subclass in base.__subclasses__():
+        classes += with_subclasses(subclass)
+    return classes

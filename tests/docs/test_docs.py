@@ -124,6 +124,22 @@ def test_page_code_blocks_run_successfully(
     page: Path, tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     require(*{"celery.md": ["celery"], "cpu.md": ["polars"], "outbox.md": ["sqlalchemy"]}.get(page.name, []))
+    run_page(page, tmp_path, server, monkeypatch)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    "page", [ROOT / "README.md", pytest.param(DOCS / "cpu.md", marks=pytest.mark.slow)], ids=name_of
+)
+def test_page_runs_in_an_application_with_databases_and_tracing(page, tmp_path, server, monkeypatch):
+    require("polars", "sqlalchemy", "opentelemetry.sdk")
+    monkeypatch.setenv("BATCHQ__TEST_APPLICATION", str(tmp_path))
+    run_page(page, tmp_path, server, monkeypatch)
+    # Python only prints an error in `sitecustomize`.
+    assert (tmp_path / "sqlalchemy.db").exists()
+
+
+def run_page(page: Path, tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     receiver = Receiver()
     (tmp_path / "run").mkdir()
     outage_call = """batchq enqueue greet --args '["Alan"]'"""

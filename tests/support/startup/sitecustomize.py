@@ -97,3 +97,5 @@ collect_garbage_rarely()
 sys.meta_path.insert(0, ChangingFinder)
 if __name__ == "sitecustomize":
     run_hidden_module()
+    if "BATCHQ__TEST_APPLICATION" in os.environ:
+        import application_libraries  # noqa: F401
