@@ -144,3 +144,12 @@ def test_longer_lease_of_another_worker_is_not_shortened(store: Store) -> None:
     end = store.leases(Q).ends["long"]
     store.renew(Q, ["w1"], LEASE_MS)
     assert store.leases(Q).ends["long"] == end
+
+
+def test_lease_that_was_extended_for_a_reload_is_not_shortened(store: Store) -> None:
+    register_worker(store, "reloading")
+    register_worker(store, "w1")
+    store.renew(Q, ["reloading"], 10 * LEASE_MS)
+    end = store.leases(Q).ends["reloading"]
+    store.renew(Q, ["w1"], LEASE_MS)
+    assert store.leases(Q).ends["reloading"] == end
