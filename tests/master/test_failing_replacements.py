@@ -155,3 +155,17 @@ def test_map_ends_after_boot_timeout(rig):
     )
     assert ran.returncode == 1
     assert b"its workers cannot start" in ran.stderr
+
+
+def test_reload_whose_workers_cannot_start_is_reported_while_the_old_ones_work(rig):
+    rig.app(APP)
+    pool = rig.start()
+    (rig.folder / "down").touch()
+    pool.send(signal.SIGHUP)
+    [text] = rig.until(lambda: problems(rig), "the problem is published")
+    assert "ConnectionError: no answer" in text
+    assert "ConnectionError" in call(rig, "doctor").out
+    rig.enqueue("work")
+    rig.until_counts(done=1)
+    (rig.folder / "down").unlink()
+    rig.until(lambda: pool.lines("reloaded") and not problems(rig), "the reload has finished")

@@ -407,3 +407,31 @@ Feeder._find_work = poll_on_request
     for job in jobs:
         rig.until_started(job)
     (rig.folder / f"hold-import-{pool.pid}").unlink()
+
+
+ONE_WORKER_AT_A_TIME = """
+import fcntl, psutil
+
+@app.on_worker_start
+def wait_until_the_last_worker_is_reaped():
+    fcntl.flock(os.open("turn", os.O_CREAT), fcntl.LOCK_EX)
+    with open("turn", "r+") as turn:
+        for pid in turn.read().split():
+            while psutil.pid_exists(int(pid)):
+                time.sleep(0.01)
+        print(os.getpid(), file=turn)
+
+@app.job
+def repeat():
+    repeat.enqueue()
+"""
+
+
+@on_redis
+def test_reload_finishes_although_recycled_workers_are_never_all_up(rig: Rig) -> None:
+    rig.app(ONE_WORKER_AT_A_TIME)
+    rig.enqueue("repeat")
+    pool = rig.start("--max-jobs", "1", n=2, ready=False)
+    rig.until(lambda: rig.stats().totals["completed"], "a job has run")
+    reload(rig, pool)
+    assert not pool.lines("worker_failed")

@@ -1,0 +1,28 @@
+"""The handler of computing.py."""
+
+from __future__ import annotations
+
+import os
+import time
+
+from batchq import App, current_job
+
+app = App()
+
+
+@app.on_worker_start
+def discard_output() -> None:
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+
+
+@app.job
+def compute(activity: str, seconds: float) -> None:
+    end = time.monotonic() + seconds
+    steps = 0
+    while time.monotonic() < end:
+        total = sum(number * number for number in range(200_000))
+        steps += 1
+        if activity == "prints":
+            print(steps, total)
+        elif activity == "reports progress":
+            current_job().progress(steps)
