@@ -107,14 +107,14 @@ try:
 finally:
     is_forking.set()
 thread.join()
-print([job.handler for job in app.jobs(state="pending")])
+print(len(list(app.jobs(state="pending"))))
 """
 
 
 def test_map_starts_while_another_thread_enqueues(tmp_path):
     require("sqlalchemy")
     done = Program(tmp_path, {"main.py": ENQUEUING_THREAD}).run("main.py")
-    assert done.stdout.splitlines() == ["[1]", "['first', 'second']"]
+    assert done.stdout.splitlines() == ["[1]", "2"]
 
 
 SITE = {

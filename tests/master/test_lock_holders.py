@@ -66,8 +66,11 @@ RUNAWAY += override("batchq.spool.disk.writelock", _CHECK_S=0.05) + time_limits_
 @on_linux
 def test_job_that_blocks_the_master_times_out(rig):
     rig.app(RUNAWAY)
+    rig.start("--grace", "100ms", "--lease", "1s")
+    # The master reopens the spool after a fork, and only that wait has a time limit.
+    leases = rig.store.leases("default").ends
+    rig.until(lambda: rig.store.leases("default").ends != leases, "the master has renewed a lease")
     job = rig.enqueue("runaway", timeout_ms=10)
-    rig.start("--grace", "100ms", "--lease", "1s", ready=False)
     assert rig.until_counts(dead=1).totals["timed_out"] == 1
     assert rig.job(job).state is State.DEAD
     rig.enqueue("quick")
