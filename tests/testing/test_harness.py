@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -336,3 +337,19 @@ def test_raises_option_propagates_failures_after_recording_them(app):
 def test_an_unknown_word_for_schedules_is_refused():
     with pytest.raises(ConfigError, match="schedules: expected"), App("memory:").testing(schedules="Stored"):
         pass
+
+
+def test_raises_option_shows_a_wrong_call_of_a_decorated_handler(app):
+    @contextmanager
+    def atomic():
+        yield
+
+    @app.job
+    @atomic()
+    def ship(order, carrier):
+        pass
+
+    with app.testing(inline=True, raises=True):
+        assert app.enqueue("handler_of_another_service").status() is State.DELAYED
+        with pytest.raises(TypeError, match="carrier"):
+            ship.enqueue(7)
