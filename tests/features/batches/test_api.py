@@ -238,3 +238,20 @@ def test_callbacks_can_be_given_by_name_or_with_options(jobs: Harness) -> None:
     assert (job.max_attempts, job.timeout_ms, job.keep_ms) == (2, 7000, 60_000)
     jobs.run_pending()
     assert [name for name, _ in called] == ["done", "succeeded"]
+
+
+@pytest.mark.parametrize(
+    ("options", "queue"),
+    [
+        ({"on_success": succeeded.options(queue="imports")}, "imports"),
+        ({"on_success": succeeded.options(queue="imports"), "on_complete": done.options(queue="imports")}, "imports"),
+        ({"on_success": succeeded.options(queue="imports"), "on_complete": done}, "default"),
+        ({"on_success": succeeded.options(queue="imports"), "queue": "other"}, "other"),
+    ],
+)
+def test_empty_batch_is_in_the_queue_that_all_its_callbacks_name(jobs: Harness, options, queue) -> None:
+    with app.batch(**options) as batch:
+        pass
+    assert batch.queue == queue
+    jobs.run_pending()
+    assert "succeeded" in dict(called)
