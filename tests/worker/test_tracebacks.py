@@ -236,3 +236,34 @@ def test_trace_of_an_async_handler_starts_in_the_handler() -> None:
         harness.run_pending()
         [job] = app.jobs(state="dead")
     assert re.findall(r", in (\w+)", job.errors[0]["trace"]) == ["handler", "plain"]
+
+
+@pytest.mark.parametrize("line", ["<p>Bad gateway</p>", "Bad gateway\n", '  File "remote.py", line 1\n'])
+def test_long_message_leaves_room_for_the_frames(line) -> None:
+    def handler() -> None:
+        raise OSError(line * 1000 + "no space".upper())
+
+    trace = stored_trace(handler)
+    assert ", in handler" in trace
+    assert trace.endswith("NO SPACE\n")
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_long_message_of_an_inner_error_leaves_room_for_its_frames(is_group) -> None:
+    def fetch() -> None:
+        raise OSError("Bad gateway\n" * 1000)
+
+    def handler() -> None:
+        try:
+            fetch()
+        except OSError as error:
+            if is_group:
+                raise ExceptionGroup("tasks", [error]) from None
+            raise Retry from error
+
+    assert ", in fetch" in stored_trace(handler)
+
+
+def stored_trace(handler) -> str:
+    with App("memory:") as app, app.testing(inline=True):
+        return app.job(name="work", max_attempts=1)(handler).enqueue().get().errors[0]["trace"]
