@@ -44,9 +44,13 @@ thread,task  timeout   raises   both          *      threads withheld
 ROWS = [line.split(maxsplit=5) for line in TABLE.strip().splitlines()[1:]]
 CASES = list(product(LOOPS, REQUESTS, ENDINGS, LEAVES, KEEPS))
 CASES += product(["plain"], REQUESTS, ["raises"], LEAVES, ["setting"])
+#: These endings have the rows of `raises`.
+OTHER_ERRORS = ("replaces", "wraps")
+CASES += product(LOOPS, REQUESTS, OTHER_ERRORS, ["nothing", "both"], ["no"])
 
 
 def row_of(case):
+    case = ["raises" if value in OTHER_ERRORS else value for value in case]
     for row in ROWS:
         if all(cell == "*" or value in cell.split(",") for value, cell in zip(case, row, strict=False)):
             return row
@@ -60,7 +64,7 @@ def check(cases, folder):
 
 
 def test_keep_worker_keeps_only_a_worker_without_leftovers(tmp_path):
-    check([("plain", "timeout", "raises", leaves, "setting") for leaves in LEAVES], tmp_path)
+    check([("plain", "timeout", "raises", leaves, "setting") for leaves in (*LEAVES, "progress")], tmp_path)
 
 
 def test_one_case_of_each_row(tmp_path):

@@ -7,7 +7,8 @@ import random
 
 import pytest
 
-from batchq import Dead, Middleware, State, current_job
+from batchq import Dead, Middleware, SignalTimeout, State, current_job
+from tests.support.logs import reasons
 from tests.support.ordering import let_other_tasks_run
 from tests.support.pools import on_spool
 
@@ -250,3 +251,46 @@ def test_durable_job_that_dies_of_a_timeout_or_a_kill_warns_once(rig, flags):
     assert pool.stop() == 0
     assert [sum(f"job={job} " in line for line in pool.lines("step_not_undone")) for job in jobs] == [0, 1, 1, 1]
     assert rig.job(jobs[2]).attempts == 1
+
+
+def ship():
+    raise ConnectionError
+
+
+@pytest.mark.parametrize("form", ["plain", "await", "gather", "group"])
+def test_cancellation_that_cuts_an_undo_short_is_logged(cancel, caplog, form):
+    def plain():
+        try:
+            current_job().step("ship", ship)
+        except ConnectionError:
+            current_job().wait_for("refund")
+            raise
+
+    async def awaiting():
+        try:
+            await current_job().astep("ship", ship)
+        except ConnectionError:
+            refund = current_job().await_for("refund")
+            if form == "group":
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(refund)
+            else:
+                await (asyncio.gather(refund) if form == "gather" else refund)
+            raise
+
+    assert cancel(plain if form == "plain" else awaiting) is None
+    [why] = reasons(caplog, "step_not_undone")
+    assert "ConnectionError" in why
+
+
+def test_cancellation_after_a_reminder_is_not_logged(cancel, caplog, note, calls):
+    def order():
+        try:
+            current_job().wait_for("address", timeout=0)
+        except SignalTimeout:
+            current_job().step("remind", note, "reminded")
+            current_job().wait_for("address")
+
+    assert cancel(order) is None
+    assert calls == ["reminded"]
+    assert reasons(caplog, "step_not_undone") == []
