@@ -39,3 +39,8 @@ def outcome_of(transactions: Iterable[AppTransaction]) -> bool | None:
     """Return True if all have committed, False if one was rolled back, and None otherwise."""
     outcomes = {one.is_committed for one in transactions}
     return False if False in outcomes else None if None in outcomes else True
+
+
+def may_be_shared(changes: AppTransaction) -> bool:
+    """Return whether code outside the transaction's `step` may have made changes in it unnoticed."""
+    return isinstance(changes, sqlalchemy_transactions.Changes) and changes.transaction.may_be_shared

@@ -218,6 +218,97 @@ def test_rollback_in_a_parallel_step_drops_only_steps_that_share_its_session(eng
         assert len(app.steps(job.id).steps) == len(rows(engine)) == (0 if is_shared else 1)
 
 
+@pytest.mark.parametrize("change", ["edit", "delete", "edit and flush"])
+def test_parallel_steps_that_change_objects_of_one_session_are_repeated_after_its_rollback(engine, change):
+    app, failures = App("memory:"), [OSError()]
+    with engine.begin() as connection:
+        connection.execute(insert(Item), [{"number": 1}, {"number": 2}])
+
+    @app.job(durable=True)
+    async def work():
+        job = current_job()
+        has_begun, has_changed, may_return, has_returned = (asyncio.Event() for _ in range(4))
+
+        async def slow():
+            first.number = 10
+            has_begun.set()
+            if failures:
+                await has_changed.wait()
+            if change == "edit and flush":
+                session.flush()
+            may_return.set()
+            await has_returned.wait()
+
+        async def fast():
+            await has_begun.wait()
+            if change == "delete":
+                session.delete(second)
+            else:
+                second.number = 20
+            has_changed.set()
+            await may_return.wait()
+
+        async def fast_branch():
+            await job.astep("fast", fast)
+            has_returned.set()
+
+        with orm.Session(engine, expire_on_commit=False) as session:
+            with session.begin():
+                first, second = session.scalars(select(Item).order_by(Item.number))
+            await asyncio.gather(job.astep("slow", slow), fast_branch())
+            if failures:
+                raise failures.pop()
+            session.commit()
+
+    with app.testing() as harness:
+        work.enqueue()
+        harness.run_for(60)
+    assert rows(engine) == ([10] if change == "delete" else [10, 20])
+
+
+@pytest.mark.parametrize(
+    ("loads_in_step", "end", "runs"), [(False, "commit", 1), (False, "rollback", 2), (True, "rollback", 1)]
+)
+def test_task_can_sleep_beside_a_step_whose_session_has_earlier_objects(engine, loads_in_step, end, runs):
+    app, calls = App("memory:"), []
+    with engine.begin() as connection:
+        connection.execute(insert(Item))
+
+    @app.job(durable=True, max_attempts=1, result=True)
+    async def work():
+        job, session = current_job(), orm.Session(engine, expire_on_commit=False)
+        has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+        def load():
+            with session.begin():
+                return session.scalars(select(Item)).one()
+
+        async def edit(item):
+            item = item or load()
+            item.number = 10
+            has_begun.set()
+            await may_end.wait()
+            getattr(session, end)()
+
+        async def send():
+            if not calls:
+                await has_begun.wait()
+            calls.append("sent")
+
+        async def send_and_sleep():
+            await job.astep("send", send)
+            may_end.set()
+            await job.asleep("pause", 10)
+
+        await asyncio.gather(job.astep("edit", edit, None if loads_in_step else load()), send_and_sleep())
+
+    with app.testing() as harness:
+        ref = work.enqueue()
+        harness.run_for(60)
+        assert ref.status() == "completed"
+    assert len(calls) == runs
+
+
 def test_commit_in_another_thread_saves_the_cursor(engine):
     def handler(job):
         with orm.Session(engine) as session, ThreadPoolExecutor(1) as thread:

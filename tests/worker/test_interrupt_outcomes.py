@@ -1,0 +1,63 @@
+"""What becomes of a job on its last attempt, by the cause of an interrupt and the handler's reaction to it."""
+
+import subprocess
+import sys
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.process
+
+AFTER_STOP = {
+    "passes": "returned",
+    "replaces": "returned with the traceback",
+    "wraps": "returned with the traceback",
+    "swallows": "completed",
+    "dead": "dead",
+    "dead_on": "dead",
+    "unlisted": "dead",
+    "retry": "dead",
+    "snooze": "delayed",
+    "wraps_snooze": "delayed",
+}
+AFTER_TIMEOUT = dict.fromkeys(("passes", "replaces", "wraps", "swallows", "snooze"), "timed out") | {"dead": "dead"}
+OUTCOMES = {"shutdown": AFTER_STOP, "checkpoint": AFTER_STOP, "timeout": AFTER_TIMEOUT}
+#: No signal reaches a thread, and a batch handler has no checkpoints.
+KINDS = {
+    "shutdown": ("plain", "await", "task", "step", "astep", "batch", "bisect"),
+    "checkpoint": ("plain", "await", "task", "step", "astep", "thread"),
+    "timeout": ("plain", "await", "task", "batch", "bisect"),
+}
+
+
+def check(cases):
+    command = [sys.executable, Path(__file__).with_name("reacting_handlers.py"), *map(" ".join, cases)]
+    lines = subprocess.check_output(command, text=True).splitlines()
+    expected = {(kind, cause, reaction): OUTCOMES[cause][reaction] for kind, cause, reaction in cases}
+    # A stopping worker does not call the halves of a list, so it cannot tell which job has the final error.
+    for case in product(["bisect"], ["shutdown"], ["dead_on", "unlisted"]):
+        if case in expected:
+            expected[case] = "returned"
+    assert dict(zip(cases, lines, strict=True)) == expected
+
+
+def test_one_case_of_each_rule():
+    check(
+        [
+            ("plain", "shutdown", "replaces"),
+            ("plain", "shutdown", "retry"),
+            ("task", "shutdown", "wraps"),
+            ("batch", "shutdown", "replaces"),
+            ("step", "shutdown", "replaces"),
+            ("step", "shutdown", "unlisted"),
+            ("thread", "checkpoint", "replaces"),
+            ("bisect", "timeout", "replaces"),
+        ]
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cause", "kind"), [(cause, kind) for cause, kinds in KINDS.items() for kind in kinds])
+def test_every_reaction(cause, kind):
+    check([(kind, cause, reaction) for reaction in OUTCOMES[cause]])
