@@ -79,3 +79,13 @@ def test_revocations_beyond_the_size_of_celerys_set_are_kept(site, monkeypatch, 
         site.app.control.revoke(ids[start : start + per_call])
     revocations.Reader(site.jobs).refresh(0, force=True)
     assert set(state.revoked) == set(ids)
+
+
+@pytest.mark.process
+def test_revoked_tasks_use_no_turn_of_the_rate_limit(site):
+    # A worker reads the revocations before its first task.
+    site.task("add").delay(1, 2)
+    site.app.control.revoke([site.task("hourly").delay().id for _ in range(5)])
+    wanted = site.task("hourly").delay()
+    site.burst()
+    assert wanted.state == "SUCCESS"

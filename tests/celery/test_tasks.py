@@ -81,8 +81,9 @@ def test_expected_and_ignored_outcomes_are_not_dead(live):
     assert (expected.state, ignored.state, ignored.info) == ("FAILURE", "PROGRESS", {"done": 3})
 
 
-def test_batchq_exception_does_not_repeat_a_failed_task(live):
-    assert live.job(live.task("raise_batchq_retry").delay(), "dead").attempt == 1
+@pytest.mark.parametrize("in_group", [False, True])
+def test_batchq_exception_does_not_repeat_a_failed_task(live, in_group):
+    assert live.job(live.task("raise_batchq_retry").delay(in_group), "dead").attempt == 1
 
 
 def test_retries_are_attempts_of_one_job(live):

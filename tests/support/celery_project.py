@@ -89,7 +89,9 @@ def create(url, prefix, folder, **conf):
         raise KeyError("sold out")
 
     @task()
-    def raise_batchq_retry():
+    def raise_batchq_retry(in_group=False):
+        if in_group:
+            raise ExceptionGroup("tasks", [batchq.Retry(after=0)])
         raise batchq.Retry(after=0)
 
     @task(bind=True, max_retries=2)
