@@ -13,8 +13,11 @@ fi
 
 root=$PWD
 logs=$root/build/$1
+# These outlast the run. mypy compares the contents of files whose paths or times have changed.
+mypy_caches=$root/build/mypy/$1
 scratch=$(mktemp -d) || exit
-trap 'rm -rf "$scratch"' EXIT
+# An installation in the background may still be using the folder.
+trap 'wait; rm -rf "$scratch"' EXIT
 trap 'exit 130' INT
 rm -rf "$logs"
 mkdir -p "$logs" "$scratch/bin" || exit
@@ -119,6 +122,13 @@ pins() {
 # conda NAME SPECIFICATION: install a conda-forge package into $scratch/conda/NAME, unless it is there.
 conda() { [ -d "$scratch/conda/$1" ] || micromamba create -y -q -p "$scratch/conda/$1" -c conda-forge "$2"; }
 
+# apt_update: update the lists of Debian packages, once in a run.
+apt_update() {
+  [ ! -e "$scratch/apt-updated" ] || return 0
+  apt-get update -qq
+  touch "$scratch/apt-updated"
+}
+
 # apt_install PACKAGE...: install those of these Debian packages that are missing.
 apt_install() {
   local package missing=()
@@ -126,7 +136,7 @@ apt_install() {
     dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
   done
   [ ${#missing[@]} -gt 0 ] || return 0
-  apt-get update -qq
+  apt_update
   # RUNLEVEL keeps the services from starting. The tests start their own servers.
   RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
@@ -136,7 +146,7 @@ programs() {
   apt_install postgresql mariadb-server-core pgbouncer chromium fonts-dejavu-core util-linux
   [ ! -e "$scratch/bin/promtool" ] || return 0
   # Installing the whole package would add a service and the libraries of its web pages.
-  apt-get update -qq
+  apt_update
   (cd "$scratch" && apt-get download -qq -o APT::Sandbox::User=root prometheus && dpkg-deb -x prometheus_*.deb prometheus)
   ln -s "$scratch/prometheus/usr/bin/promtool" "$scratch/bin"
 }
@@ -155,10 +165,10 @@ use_server() {
 # static_checks: run the linters, the type checks and the build of the manual at once, and print each one's result.
 static_checks() {
   local number status=0 pids=() output=$scratch/static
-  local commands=('ruff check .' 'ruff format --check .' lint-imports mypy
-    'mypy --platform darwin --cache-dir .mypy_cache/darwin' 'mkdocs build --strict -q')
+  local commands=('ruff check .' 'ruff format --check .' lint-imports 'mypy --cache-dir "$CACHES/linux"'
+    'mypy --platform darwin --cache-dir "$CACHES/darwin"' 'mkdocs build --strict -q')
   for number in "${!commands[@]}"; do
-    PATH=$PWD/.venv/bin:$PATH bash -c "${commands[number]}" >"$output-$number" 2>&1 &
+    CACHES=$mypy_caches PATH=$PWD/.venv/bin:$PATH bash -c "${commands[number]}" >"$output-$number" 2>&1 &
     pids+=($!)
   done
   for number in "${!commands[@]}"; do

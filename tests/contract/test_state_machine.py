@@ -35,6 +35,7 @@ def test_every_option_that_reaches_the_store_is_drawn():
 
 
 @pytest.mark.gate
+@pytest.mark.starts_first
 @limits_each_seed
 def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_clock, tmp_path):
     seen = Counter()

@@ -1,7 +1,8 @@
 """A pytest plugin that names each failure at once, and lets several runs share the tests between them.
 
 If BATCHQ__TEST_RESULTS names a file, the run leaves out the tests that it lists, and appends the tests that pass or
-fail. A skipped test is not listed, so a later run with more packages or programs gets it.
+fail. A skipped test is not listed, so a later run with more packages or programs gets it. Each line has the outcome,
+the id without and with its server, and the seconds that the test took, without its fixtures.
 """
 
 import os
@@ -47,8 +48,10 @@ class Reporter:
 
     def _record(self, report):
         if self._path:
+            # The report of a module that cannot be collected has no duration.
+            seconds = getattr(report, "duration", 0)
             with open(self._path, "a", encoding="utf-8") as file:
-                file.write(f"{report.outcome}\t{_key(report.nodeid)}\t{report.nodeid}\n")
+                file.write(f"{report.outcome}\t{_key(report.nodeid)}\t{report.nodeid}\t{seconds:.3f}\n")
 
 
 def pytest_configure(config):
@@ -58,7 +61,7 @@ def pytest_configure(config):
     # The variable is removed, because some tests start a pytest of their own.
     path = os.environ.pop("BATCHQ__TEST_RESULTS", None)
     lines = Path(path).read_text("utf-8").splitlines() if path and os.path.exists(path) else []
-    config.stash[_SETTLED] = [name for line in lines for name in line.split("\t")[1:]]
+    config.stash[_SETTLED] = [name for line in lines for name in line.split("\t")[1:3]]
     config.pluginmanager.register(Reporter(config, path and os.path.abspath(path)))
 
 

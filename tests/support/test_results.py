@@ -38,3 +38,5 @@ def test_second_run_has_only_what_the_first_one_skipped(tmp_path):
     second = run("redis")
     assert "test_is_skipped_at_first PASSED" in second
     assert "1 passed, 3 deselected" in second
+    seconds = [float(line.split("\t")[3]) for line in (tmp_path / "results").read_text().splitlines()]
+    assert len(seconds) == 4
