@@ -5,7 +5,6 @@ BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
 """
 
 import logging
-import os
 import shutil
 from collections import Counter
 
@@ -13,15 +12,15 @@ import pytest
 
 from tests.guarantees.simulation.outbox import Outbox
 from tests.guarantees.simulation.parts import PARTS
+from tests.guarantees.simulation.rare_events import SCRIPTS
+from tests.guarantees.simulation.scripted import ScriptedWorld
 from tests.guarantees.simulation.world import World
 from tests.support.dependencies import require
-from tests.support.seeds import limits_each_seed, time_limit
+from tests.support.seeds import ARE_SEEDS_ASKED, asked_seeds, limits_each_seed, time_limit
 from tests.support.servers import Servers, flavours
 from tests.support.stores import Backend
 
-ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
 #: The memory store and the spool share their engine, so the slower one gets only a few seeds.
-#: These ranges reach the rare events early, which keeps the test short.
 DEFAULT_SEEDS = {"memory": "45-61", "spool": "30-31"}
 REDIS_SEEDS = "31-36"
 
@@ -39,21 +38,28 @@ def quiet_log(caplog):
     caplog.set_level(logging.CRITICAL, "batchq")
 
 
-def simulate(kind, seed, folder, servers, report_progress=lambda: None):
-    """Run one seed, and return the events that happened. Print its trace if it fails."""
-    backend = Backend(kind, folder, "simulation", servers)
-    world = World(backend, folder / "fallback", seed, PARTS)
+def run_world(world, report_progress=lambda: None):
+    """Return the events that happened. Print the trace if the run fails."""
     try:
         world.run(report_progress)
         assert not world.broken, "\n".join(f"{promise}: {description}" for promise, description in world.broken)
-    except (Exception, pytest.fail.Exception) as error:
+    except (Exception, pytest.fail.Exception):
         print(*world.trace, sep="\n")
-        error.add_note(f"To repeat this run, set BATCHQ__TEST_SEEDS={seed} and select the {kind} store.")
         raise
     finally:
-        backend.close()
-    shutil.rmtree(folder, ignore_errors=True)
+        world.backend.close()
     return world.seen
+
+
+def simulate(kind, seed, folder, servers, report_progress=lambda: None):
+    world = World(Backend(kind, folder, "simulation", servers), folder / "fallback", seed, PARTS)
+    try:
+        seen = run_world(world, report_progress)
+    except (Exception, pytest.fail.Exception) as error:
+        error.add_note(f"To repeat this run, set BATCHQ__TEST_SEEDS={seed} and select the {kind} store.")
+        raise
+    shutil.rmtree(folder, ignore_errors=True)
+    return seen
 
 
 def simulate_with_timeout(kind, seed, folder, servers):
@@ -67,7 +73,7 @@ def test_outbox_is_simulated():
     assert Outbox in PARTS
 
 
-@pytest.mark.skipif(bool(ASKED_SEEDS), reason="the other test runs the requested seeds")
+@pytest.mark.skipif(ARE_SEEDS_ASKED, reason="the other test runs the requested seeds")
 @pytest.mark.parametrize("seed", range(3))
 def test_promises_hold_for_a_few_seeds(seed, tmp_path):
     assert simulate("memory", seed, tmp_path / "run", None)["start and return"]
@@ -75,19 +81,31 @@ def test_promises_hold_for_a_few_seeds(seed, tmp_path):
 
 @pytest.mark.slow_variants("spool")
 @pytest.mark.gate
+@pytest.mark.starts_first
 @limits_each_seed
 @pytest.mark.parametrize("kind", [*DEFAULT_SEEDS, *flavours()])
 def test_promises_hold(kind, tmp_path, own_servers):
-    first, _, last = (ASKED_SEEDS or DEFAULT_SEEDS.get(kind, REDIS_SEEDS)).partition("-")
     must_happen = {event for part in PARTS for event in (part.must_happen if kind == "memory" else ())}
     must_happen |= {event for part in PARTS for event in (part.must_happen_on_redis if kind in flavours() else ())}
-    seeds, seen = range(int(first), int(last or first) + 1), Counter()
-    for seed in seeds:
+    seen = Counter()
+    for seed in asked_seeds(DEFAULT_SEEDS.get(kind, REDIS_SEEDS)):
         seen += simulate_with_timeout(kind, seed, tmp_path / str(seed), own_servers)
-    if ASKED_SEEDS:
-        return
-    # A change to any part changes every run, so a rare event may need a few more seeds.
-    for seed in range(seeds.stop, seeds.stop + 5 * len(seeds)):
-        if must_happen - seen.keys():
-            seen += simulate_with_timeout(kind, seed, tmp_path / str(seed), own_servers)
-    assert must_happen - seen.keys() == set()
+    if not ARE_SEEDS_ASKED:
+        assert must_happen - seen.keys() == set(), "If these events have become rare, cause them in rare_events.py."
+
+
+def scripted_runs():
+    for script in SCRIPTS:
+        for store in script.stores:
+            for kind in flavours() if store == "redis" else [store]:
+                yield pytest.param(kind, script, id=f"{kind}-{script.events[0]}")
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("kind", "script"), list(scripted_runs()))
+def test_promises_hold_through_a_rare_event(kind, script, tmp_path, own_servers):
+    backend = Backend(kind, tmp_path, "simulation", own_servers)
+    world = ScriptedWorld(backend, tmp_path / "fallback", PARTS, script.function, script.events, **script.options)
+    seen = run_world(world)
+    missing = [event for event in script.events if not seen[event]]
+    assert not missing, "\n".join(world.trace)

@@ -15,12 +15,7 @@ NOTICE_MS = 7000
 
 class Backpressure(Part):
     is_producer = True
-    must_happen = ("QueueFull",)
-    must_happen_on_redis = (
-        *("spooled", "spooled for a full queue", "call follows a spooled sequence"),
-        "job ends before its spooled copy is forwarded",
-        "file forwarded in several calls",
-    )
+    must_happen_on_redis = ("spooled",)
 
     def draw_settings(self, settings):
         rng, chance = self.rng, self.world.chance

@@ -8,7 +8,7 @@ from tests.guarantees.simulation.world import Part
 
 class Batches(Part):
     is_producer = True
-    must_happen = ("batch callback", "batch left open")
+    must_happen = ("batch callback",)
 
     def __init__(self, world):
         super().__init__(world)

@@ -51,11 +51,6 @@ class Parent:
 
 
 class Children(Part):
-    must_happen = (
-        *("child's result", "child's JobDead", "parent stops after the enqueue", "parent or child crashes"),
-        *("parent compensates", "parent cancelled in a step", "signal outlasts its run", "third run"),
-    )
-
     def __init__(self, world):
         super().__init__(world)
         self._parents, self._values = [], count(1)
@@ -122,7 +117,7 @@ class Children(Part):
             is_own = parent.step_keys.setdefault(job.step_key, place) == place
             is_only = list(parent.step_keys.values()).count(place) == 1
             self._check(parent, is_own and is_only, "each step has its own key", f"has a wrong one at {place}")
-            if world.chance(0.3 if name == "renew" else 0.07):
+            if world.chance(0.3 if name == "renew" else 0.07, "parent cancelled in a step"):
                 world.log("parent cancelled in a step", parent)
                 self._cancel(parent)
 
@@ -146,7 +141,7 @@ class Children(Part):
             self._check_result(parent, line, result)
 
     def _invoke(self, handler, *args):
-        self._stops_after_enqueue = self.world.chance(0.25)
+        self._stops_after_enqueue = self.world.chance(0.25, "parent stops after the enqueue")
         try:
             return current_job().invoke("child", handler, *args)
         except JobDead as error:
@@ -190,10 +185,10 @@ class Children(Part):
         errors = self.rng.choice(([], [], [Retry(after=1)], [Dead("refused")]))
         return self.rng.choice((Child(errors), Child(errors), "wait", "wait", "sleep"))
 
-    def enqueue(self):
+    def enqueue(self, laps=None):
         world, rng = self.world, self.rng
         if len(self._parents) < MAX_PARENTS:
-            laps = [[self._draw_line() for _ in range(rng.randint(1, 2))] for _ in range(rng.randint(1, 4))]
+            laps = laps or [[self._draw_line() for _ in range(rng.randint(1, 2))] for _ in range(rng.randint(1, 4))]
             parent = Parent(len(self._parents), laps)
             with suppress(QueueFull):
                 parent.ref = world.operator.call("parent").options(when_full="raise").enqueue(parent.number, 0)

@@ -68,14 +68,6 @@ class Trip:
 
 
 class Compensations(Part):
-    must_happen = (
-        *(f"{kind} compensates" for kind in JOINS),
-        "trip cancelled in a step",
-        "trip completes",
-        "child lost",
-    )
-    must_happen_on_redis = ("writes lost under a trip",)
-
     def __init__(self, world):
         super().__init__(world)
         self._trips = []
@@ -197,14 +189,17 @@ class Compensations(Part):
         return Booking(name, kind, parts, seconds, undo, lock)
 
     def enqueue(self):
-        world, rng = self.world, self.rng
+        rng = self.rng
         if len(self._trips) < MAX_TRIPS:
-            trip = Trip(len(self._trips), self._draw("0", 0), rng.choice((None, rng.randint(1, 5))), rng.randint(0, 2))
-            with suppress(QueueFull):
-                trip.ref = world.operator.call("trip").options(when_full="raise").enqueue(trip.number, "0")
-                trip.job_ids.add(trip.ref.id)
-                self._trips.append(trip)
-                world.log("trip enqueued", f"{trip.number} {trip.root}")
+            self.enqueue_trip(self._draw("0", 0), rng.choice((None, rng.randint(1, 5))), rng.randint(0, 2))
+
+    def enqueue_trip(self, root, cancelling_step, losses):
+        trip = Trip(len(self._trips), root, cancelling_step, losses)
+        with suppress(QueueFull):
+            trip.ref = self.world.operator.call("trip").options(when_full="raise").enqueue(trip.number, "0")
+            trip.job_ids.add(trip.ref.id)
+            self._trips.append(trip)
+            self.world.log("trip enqueued", f"{trip.number} {trip.root}")
 
     def _unfinished(self):
         return [trip for trip in self._trips if trip.ref.status() in UNFINISHED]

@@ -11,7 +11,7 @@ RESULT_S = 10**6
 
 class Delivery(Part):
     is_essential = is_producer = True
-    must_happen = ("accepted", "refused", "enqueue_many", "result", "JobDead", "ResultGone", "producer restarts")
+    must_happen = ("accepted", "refused", "result", "JobDead", "producer restarts")
 
     def draw_handler(self, options):
         options["result"] = RESULT_S if self.world.chance(0.5) else False

@@ -54,12 +54,6 @@ class Override(NamedTuple):
 
 
 class Limits(Part):
-    must_happen = (
-        *("limit reached", "rate reached", "circuit opened", "circuit closed", "dead as circuit_open"),
-        *("overridden limit reached", "overridden rate reached", "override wakes jobs", "start after an override"),
-        *("probe uses no attempt", "costs reach a rate", "dead as too_costly"),
-    )
-
     def __init__(self, world):
         super().__init__(world)
         #: Each run, with the names of the limiters that admitted it.
@@ -105,10 +99,10 @@ class Limits(Part):
     def may_have_shared_limiter(self, call):
         return not self._overrides.keys().isdisjoint(shared_limiters(call))
 
-    def has_room(self, call):
-        """Return whether all the call's limiters would admit a job now, apart from their rates."""
+    def has_room(self, call, states):
+        """Return whether all the call's limiters would admit a job now, apart from their rates. `states` has them."""
         names = {limiter_of(call), *shared_limiters(call)}
-        for state in self.world.operator.limits(call.queue):
+        for state in states:
             if state.name not in names:
                 continue
             if state.phase == "probing" or state.until_ms > self.world.now_ms or state.busy >= (state.limit or inf):
@@ -137,7 +131,10 @@ class Limits(Part):
         if name == limiter_of(call) and "cost" in own_options(call) and "rate" in values:
             # A job would leave its line while it costs more than the override.
             values["rate"] = max(values["rate"], own_options(call)["rate"], key=RATES.get)
-        seconds = rng.choice((None, 3, 20))
+        self.override(call, name, values, rng.choice((None, 3, 20)))
+
+    def override(self, call, name, values, seconds=None):
+        world = self.world
         self._widest[name] = max(self._widest.get(name, 0), width(own_options(call) | values))
         self._change(name, Override(call.queue, values, world.now_ms, world.now_ms + (seconds or inf) * 1000), seconds)
 

@@ -13,7 +13,6 @@ NOTICE_MS = 40_000
 
 class Maps(Part):
     is_producer = True
-    must_happen = ("map yields a result", "map yields JobDead", "map ends", "map raises TimeoutError")
 
     def start(self):
         # The thread that renews a map's lease waits in real time. Without it, a map that outlasts its lease raises.
@@ -32,6 +31,10 @@ class Maps(Part):
             return
         first = world.new_call("map", handler)
         calls = [first, *(world.new_call("map", first.handler, first.options) for _ in range(self.rng.randint(1, 9)))]
+        self.map_calls(calls)
+
+    def map_calls(self, calls):
+        world, first = self.world, calls[0]
         items = [first.target.bind(*call.args, **call.kwargs) for call in calls]
         results, self._queue, self._idle_ms, self._has_lost_writes = [], first.queue, inf, False
         loses_writes = world.is_redis and world.chance(0.5)

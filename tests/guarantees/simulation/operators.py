@@ -11,7 +11,7 @@ UNFINISHED = ("pending", "delayed", "active")
 
 
 class Operators(Part):
-    must_happen = ("cancelled", "purged", "requeued", "corrected", "paused", "resumed")
+    must_happen = ("requeued",)
 
     def __init__(self, world):
         super().__init__(world)

@@ -15,7 +15,7 @@ from tests.guarantees.simulation.world import Part
 
 class Outbox(Part):
     is_producer = True
-    must_happen = ("commit", "rollback", "producer dies after its commit", "relayed")
+    must_happen = ("commit",)
 
     def start(self):
         self._table = None

@@ -20,8 +20,6 @@ class File:
 
 
 class Packs(Part):
-    must_happen = ("pack is bisected", "row runs outside its pack", "worker of a pack crashes", "packed rows counted")
-
     def __init__(self, world):
         super().__init__(world)
         self._files = []
@@ -33,13 +31,13 @@ class Packs(Part):
     def actions(self):
         return {self.import_file: 0.5, self.crash_worker: 4}
 
-    def import_file(self):
+    def import_file(self, kinds=None):
         world, number = self.world, len(self._files)
         queue = self.rng.choice(world.queues)
         is_limited = queue in world.operator.registry.queue_limits or queue in world.settings.get("max_pending", ())
         if is_limited or world.backend.is_full:
             return
-        file = File(self.rng.choices(("good", "bad", "flaky"), (6, 1, 1), k=self.rng.randint(2, 9)))
+        file = File(kinds or self.rng.choices(("good", "bad", "flaky"), (6, 1, 1), k=self.rng.randint(2, 9)))
         self._files.append(file)
         world.log("import", f"{number} {file.kinds}")
         path = world.folder.with_name("rows.csv")

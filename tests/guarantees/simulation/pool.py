@@ -45,11 +45,7 @@ class Worker:
 
 class Pool(Part):
     is_essential = True
-    must_happen = (
-        *("worker crashes", "host disappears", "claim released", "worker suspended", "running job interrupted"),
-        *("another worker has the job", "late release arrives", "lease renewed before the reap"),
-    )
-    must_happen_on_redis = ("late release arrives", "lease renewed before the reap")
+    must_happen = ("claim released",)
 
     def start(self):
         self._faults, self._master = self.world.part(StoreFaults), self.world.part(Master)
@@ -62,6 +58,10 @@ class Pool(Part):
         #: Each suspension takes a minute of the simulated time.
         self._suspensions_left = 2
         self.workers = [self._new_worker() for _ in range(self.rng.randint(1, MAX_WORKERS))]
+
+    def add_worker(self):
+        self.workers.append(self._new_worker())
+        return self.workers[-1]
 
     def _new_worker(self):
         app, child = self._master.app, self._master.fork()
@@ -216,7 +216,7 @@ class Pool(Part):
     def kill_worker(self):
         if (worker := self._some_running_worker()) is None:
             return
-        if self.world.chance(0.6):
+        if self.world.chance(0.6, "worker crashes"):
             self.world.log("worker crashes", worker.run.call)
             self._master.collect(worker.child)
             self._crashed.append(worker)

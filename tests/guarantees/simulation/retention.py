@@ -13,7 +13,7 @@ DAY_MS = 24 * HOUR_MS
 
 
 class Retention(Part):
-    must_happen = ("completed jobs deleted", "dead jobs deleted", "workflow kept", "batch kept")
+    must_happen = ("completed jobs deleted", "dead jobs deleted")
 
     def _count(self, state):
         return sum(self.world.operator.store.stats(queue).counts[state] for queue in self.world.queues)

@@ -12,8 +12,13 @@ KINDS = ("fail", "fail", "fail", "time out", "retry", "retry", "snooze", "die")
 
 class Retries(Part):
     must_happen = (
-        *(f"start and {kind}" for kind in ("return", *KINDS)),
-        *(f"dead as {reason}" for reason in ("max_attempts", "buried", "expired")),
+        "start and return",
+        "start and fail",
+        "start and time out",
+        "start and retry",
+        "start and snooze",
+        "start and die",
+        "dead as max_attempts",
     )
 
     def __init__(self, world):

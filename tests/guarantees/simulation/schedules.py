@@ -27,8 +27,7 @@ class Known:
 
 
 class Schedules(Part):
-    must_happen = ("schedule saved", "schedule moved", "schedule deleted", "tick", "tick due at an edit")
-    must_happen_on_redis = ("schedule change fails",)
+    must_happen = ("schedule saved", "schedule deleted", "tick")
 
     def start(self):
         self._known = {name: Known() for name in NAMES}
@@ -39,8 +38,9 @@ class Schedules(Part):
     def actions(self):
         return {self.save: 3, self.delete: 1}
 
-    def save(self):
-        world, name, queue = self.world, self.rng.choice(NAMES), self.rng.choice(QUEUES)
+    def save(self, queue=None):
+        world, name = self.world, self.rng.choice(NAMES)
+        queue = queue or self.rng.choice(QUEUES)
         self._version += 1
         every_ms, call = self.rng.choice((1000, 2000, 5000)), world.other_client.call("tick").options(queue=queue)
         event = "schedule saved" if self._queues.get(name, queue) == queue else "schedule moved"

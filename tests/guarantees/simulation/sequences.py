@@ -17,7 +17,7 @@ class Place(NamedTuple):
 
 
 class Sequences(Part):
-    must_happen = ("sequence continues", "sequence halts", "halted job requeued")
+    must_happen = ("sequence continues",)
 
     def __init__(self, world):
         super().__init__(world)

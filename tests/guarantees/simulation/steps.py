@@ -66,9 +66,12 @@ class Procedure:
 
 class Steps(Part):
     must_happen = (
-        *("step replayed", "step fails", "sleep ends", "signal received", "signal times out", "signal repeated"),
-        *("signal refused", "signal before the wait", "signal during the suspension", "signal resumes a job"),
-        *("sleep cut short", "restarted", "progress renews attempts", "step outlasts its lease"),
+        "step replayed",
+        "sleep ends",
+        "signal received",
+        "signal times out",
+        "signal during the suspension",
+        "signal resumes a job",
     )
 
     def __init__(self, world):
@@ -84,7 +87,10 @@ class Steps(Part):
     def draw_call(self, call):
         # Maps and workflows cancel their own jobs, which this part would not see.
         if self.world.chance(self._rate) and not call.option("debounce") and call.route not in ("map", "workflow"):
-            self._procedures[call] = Procedure([self._draw_line() for _ in range(self.rng.randint(2, 5))])
+            self.add_procedure(call, [self._draw_line() for _ in range(self.rng.randint(2, 5))])
+
+    def add_procedure(self, call, lines):
+        self._procedures[call] = Procedure(lines)
 
     def _draw_line(self):
         choice = self.rng.choice
@@ -147,10 +153,10 @@ class Steps(Part):
             self._check(call, position not in procedure.results, "a saved step runs once", f"repeats line {position}")
             key = procedure.step_keys.setdefault(position, job.step_key)
             self._check(call, job.step_key == key, "a step keeps its key", f"has a new one at line {position}")
-            if error is not None and self.world.chance(0.5):
+            if error is not None and self.world.chance(0.5, "step fails"):
                 self.world.log("step fails", call)
                 raise error
-            if pool.can_suspend and self.world.chance(0.1):
+            if pool.can_suspend and self.world.chance(0.1, "step outlasts its lease"):
                 self.world.log("step outlasts its lease", call)
                 self._note_progress(call)
                 pool.suspend_handler()
@@ -203,7 +209,7 @@ class Steps(Part):
             self._reached.pop(run, None)
         elif run in self._reached and self.world.chance(0.2):
             # A drawn action seldom falls between the worker's last read and its outcome.
-            self._send(self.world.operator, run.call, self.rng.choice(NAMES), has_key=True)
+            self.send(self.world.operator, run.call, self.rng.choice(NAMES), has_key=True)
 
     def on_recorded(self, run):
         if (position := self._reached.pop(run, None)) is not None and run is run.call.runs[-1]:
@@ -232,9 +238,9 @@ class Steps(Part):
         kinds = (lambda call, _: True, lambda call, _: call.is_running, lambda call, _: call.runs and not call.ended)
         if call := self._some_call(self.rng.choice(kinds)):
             sender = self.rng.choice((self.world.other_client, self.world.operator))
-            self._send(sender, call, self.rng.choice(NAMES), has_key=self.world.chance(0.5))
+            self.send(sender, call, self.rng.choice(NAMES), has_key=self.world.chance(0.5))
 
-    def _send(self, sender, call, name, *, has_key):
+    def send(self, sender, call, name, *, has_key):
         procedure, world, value = self._procedures[call], self.world, next(self._values)
         world.advance(1)
         signal = Signal(name, value, f"key-{value}" if has_key else None, world.now_ms)
@@ -327,4 +333,4 @@ class Steps(Part):
             else:
                 continue
             for name in names:
-                self._send(self.world.operator, call, name, has_key=False)
+                self.send(self.world.operator, call, name, has_key=False)

@@ -1,7 +1,7 @@
 """The store and its faults. Redis is a real server, which producers and pools reach through a proxy."""
 
+from collections import deque
 from functools import cache
-from itertools import cycle
 
 import tenacity
 
@@ -27,17 +27,7 @@ def _load_script(name, replaced):
 
 class StoreFaults(Part):
     must_happen = ("store fills", "short insert")
-    must_happen_on_redis = (
-        "outage",
-        "stall",
-        "reply lost",
-        "request delayed",
-        "restart",
-        "writes lost",
-        "first try",
-        "first try: reply lost",
-        "first try: request delayed",
-    )
+    must_happen_on_redis = ("outage", "stall")
 
     def __init__(self, world):
         super().__init__(world)
@@ -47,7 +37,7 @@ class StoreFaults(Part):
         self._has_fault = False
         self._late_request = None
         self._saved_ms = None
-        self._first_try_faults = cycle(("reply lost", "request delayed", "stall"))
+        self._first_try_faults = deque(("reply lost", "request delayed", "stall"))
 
     @property
     def healthy_for_ms(self):
@@ -94,9 +84,10 @@ class StoreFaults(Part):
     def _before_first_try(self):
         """A first try needs a healthy store, so a fault that is drawn earlier seldom hits one."""
         self.world.log("first try")
-        if self._proxy.cut is None and self._late_request is None and self.world.chance(0.5):
+        name = self._first_try_faults[0]
+        if self._proxy.cut is None and self._late_request is None and self.world.chance(0.5, f"first try: {name}"):
             faults = {"reply lost": self.lose_reply, "request delayed": self.delay_request, "stall": self.stall}
-            name = next(self._first_try_faults)
+            self._first_try_faults.rotate(-1)
             self.world.log(f"first try: {name}")
             faults[name]()
 

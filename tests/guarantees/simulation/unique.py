@@ -4,7 +4,7 @@ from tests.guarantees.simulation.world import Part
 
 
 class Unique(Part):
-    must_happen = ("duplicate", "debounced call runs")
+    must_happen = ("duplicate",)
 
     def draw_handler(self, options):
         kind = self.rng.choice((None, None, None, None, "end", "start", "debounce"))

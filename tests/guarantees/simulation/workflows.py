@@ -46,10 +46,12 @@ class Flow:
 class Workflows(Part):
     is_producer = True
     must_happen = (
-        *("step follows its dependencies", "steps added", "workflow joins", "workflow repeated"),
-        *("workflow completed", "workflow failed", "workflow cancelled", "workflow resumed"),
+        "step follows its dependencies",
+        "steps added",
+        "workflow joins",
+        "workflow repeated",
+        "workflow completed",
     )
-    must_happen_on_redis = ("workflow in doubt",)
 
     def start(self):
         self._flows, self._flow_of = [], {}

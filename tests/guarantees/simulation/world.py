@@ -23,7 +23,7 @@ RECOVERY_MS = 6 * 3_600_000
 class Part:
     """One subject of the simulation. The world calls each method on every part, in the order of `parts.py`."""
 
-    #: Events that the default seeds must reach on the memory store, and on Redis.
+    #: Common events, which the default seeds must reach on the memory store, and on Redis. See also `rare_events.py`.
     must_happen = ()
     must_happen_on_redis = ()
     #: Every seed takes this part's actions.
@@ -117,10 +117,10 @@ class Part:
 
 
 class World:
-    def __init__(self, backend, folder, seed, parts):
+    def __init__(self, backend, folder, seed, parts, rng=None):
         self.backend, self.folder = backend, folder
         self.is_redis = backend.kind not in ("memory", "spool")
-        self.rng = random.Random(seed)
+        self.rng = rng or random.Random(seed)
         self.calls = []
         self.trace = []
         #: The broken promises, as (promise, description).
@@ -141,7 +141,8 @@ class World:
     def tell(self, method, *args):
         return [getattr(part, method)(*args) for part in self.parts]
 
-    def chance(self, probability):
+    def chance(self, probability, event=None):
+        """`event` names what then happens, so that a script can ask for it."""
         return self.rng.random() < probability
 
     # -- the trace
@@ -264,23 +265,31 @@ class World:
         with self.exits:
             self.exits.enter_context(manual_time(self.backend._clock, self._sleep))
             self._set_up()
-            for _ in range(STEPS):
-                self._step(self.parts)
-                report_progress()
+            self._act(report_progress)
             self._recover(report_progress)
             self.tell("check_end")
 
+    def _act(self, report_progress):
+        for _ in range(STEPS):
+            self._step(self.parts)
+            report_progress()
+
+    def _draw_settings(self):
+        settings = {"spool": self.folder, "history": "off"}
+        self.tell("draw_settings", settings)
+        return settings
+
+    def _draw_handler(self, number):
+        options = {"queue": QUEUES[number % 2]}
+        self.tell("draw_handler", options)
+        self.log("handler", f"h{number} { {name: 'f' if callable(one) else one for name, one in options.items()} }")
+        return Handler(f"h{number}", options)
+
     def _set_up(self):
         self.keys = ["x", "y", "z"][: self.rng.randint(1, 3)]
-        self.settings = {"spool": self.folder, "history": "off"}
-        self.tell("draw_settings", self.settings)
+        self.settings = self._draw_settings()
         self.log("settings", {name: value for name, value in self.settings.items() if name not in ("url", "spool")})
-        self.handlers = []
-        for number in range(self.rng.randint(1, 3)):
-            options = {"queue": QUEUES[number % 2]}
-            self.tell("draw_handler", options)
-            self.handlers.append(Handler(f"h{number}", options))
-            self.log("handler", f"h{number} { {name: 'f' if callable(one) else one for name, one in options.items()} }")
+        self.handlers = [self._draw_handler(number) for number in range(self.rng.randint(1, 3))]
         self.queues = sorted({handler.queue for handler in self.handlers})
         self.producer = self.open_app()
         #: For the parts that act while the producer sleeps. They run on its thread, so they would wait forever for
@@ -301,11 +310,15 @@ class World:
         [action] = self.rng.choices(list(weights), list(weights.values()))
         action()
 
+    def _count_job_events(self):
+        """Schedules tick for ever. If that counted, a job's long wait would be simulated second by second."""
+        return self.seen.total() - self.seen["tick"]
+
     def _recover(self, report_progress):
         self.log("recovery")
         until_ms, pause_ms = self.now_ms + RECOVERY_MS, 500
         while self.now_ms < until_ms:
-            runs = self.seen.total()
+            events = self._count_job_events()
             self.advance(pause_ms)
             self.tell("recover")
             report_progress()
@@ -314,5 +327,5 @@ class World:
             if self.broken:
                 # A job may be stuck, and hours of schedules would take minutes to simulate.
                 until_ms = min(until_ms, self.now_ms + 60_000)
-            pause_ms = 1000 if self.seen.total() > runs else pause_ms * 3
+            pause_ms = 1000 if self._count_job_events() > events else pause_ms * 3
         self.check(False, "work ends", "jobs still wait long after the last fault")
