@@ -19,7 +19,7 @@ def instances_of(*classes: object) -> list[Any]:
     return [one for one in list(chain(fill, search, map(list.clear, [heap]))) if one is not None]
 
 
-def with_subclasses(base: type) -> list[type]:
+def with_subclasses(base: type[object]) -> list[type[object]]:
     """Return a class and all that derive from it. Testing each object with `isinstance` would evaluate lazy proxies."""
     classes = [base]
     for subclass in base.__subclasses__():
