@@ -19,6 +19,7 @@ from tests.support.waiting import until
 
 NAMES = (
     "bulk",
+    "computing",
     "cost",
     "history",
     "crowd",
