@@ -7,7 +7,7 @@ import click
 from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, precise_span, when, write
 from batchq.cli.params import note_unknown_queue, open_app, span_ms, takes_json, takes_queue, takes_store
-from batchq.features.history.handlers import MAX_PERIOD_MS, Figures, Report, summaries
+from batchq.features.history.handlers import MAX_PERIOD_MS, Figures, Report, is_beyond_buckets, summaries
 
 _FIGURES = [Column(title, right=True) for title in ("RUNS", "FAILED", "P50", "P95", "WAIT P95", "CPU")]
 
@@ -50,8 +50,14 @@ def handlers(
 
 
 def _cells(figures: Figures) -> tuple[str, ...]:
-    times = figures.p50_ms, figures.p95_ms, figures.wait_p95_ms, figures.cpu_ms
-    return str(figures.count), str(figures.failures), *("-" if ms is None else precise_span(ms) for ms in times)
+    percentiles = map(_percentile, (figures.p50_ms, figures.p95_ms, figures.wait_p95_ms))
+    return str(figures.count), str(figures.failures), *percentiles, precise_span(figures.cpu_ms)
+
+
+def _percentile(ms: float | None) -> str:
+    if ms is None:
+        return "-"
+    return ">1h" if is_beyond_buckets(ms) else precise_span(ms)
 
 
 def _totals(report: Report) -> None:

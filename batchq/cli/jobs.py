@@ -16,7 +16,7 @@ from batchq.app import App
 from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
 from batchq.cli.output import Column, OutputTable, clean, first_line, json_line, on_terminal, shorten, span
-from batchq.cli.params import STATES, open_app, takes_json, takes_limit, takes_store
+from batchq.cli.params import STATES, open_app, single_option, takes_json, takes_limit, takes_store
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
 from batchq.client.waits import WaitReason, explain_waits
@@ -38,7 +38,7 @@ _COMMANDS = {
 
 
 @click.command("jobs")
-@click.option("-s", "--state", type=click.Choice(STATES), help="Only jobs in this state.")
+@single_option("-s", "--state", type=click.Choice(STATES), help="Only jobs in this state.")
 @click.option(
     "--by",
     metavar="KEY",

@@ -10,7 +10,15 @@ import click
 
 from batchq.cli.exits import DONE, FAILED, Failed, flush, say
 from batchq.cli.output import Column, OutputTable, clean, fields, json_line, on_terminal, shorten, span, when, write
-from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_limit, takes_queue, takes_store
+from batchq.cli.params import (
+    note_unknown_queue,
+    open_app,
+    single_option,
+    takes_json,
+    takes_limit,
+    takes_queue,
+    takes_store,
+)
 from batchq.cli.status import takes_interval
 from batchq.client.diagnosis import Diagnosis
 from batchq.client.polling import OutageTolerance
@@ -70,7 +78,7 @@ def _summary(stats: WorkflowStats, now_ms: int) -> list[str]:
 @click.command("workflow")
 @click.argument("workflow_id", metavar="ID")
 @takes_queue
-@click.option("-s", "--state", metavar="STATE", help="Show only steps in this state, such as failed or enqueued.")
+@single_option("-s", "--state", metavar="STATE", help="Show only steps in this state, such as failed or enqueued.")
 @takes_limit(50, "Show at most this many steps; 0 for all.")
 @click.option("-w", "--watch", is_flag=True, help="Update until it ends. Exit with 1 unless it completes.")
 @takes_interval("1s", "Interval for --watch.")

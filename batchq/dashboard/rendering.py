@@ -22,6 +22,7 @@ from batchq.core.run import Run
 from batchq.core.status import STATUSES, describe_status, is_celery_task, status_of
 from batchq.core.text import escape_controls, plural, utf8
 from batchq.dashboard.charts import line_chart
+from batchq.features.history.handlers import is_beyond_buckets
 from batchq.job import Job
 
 ASSETS = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "icon.svg": "image/svg+xml"}
@@ -122,6 +123,10 @@ def number(value: float | None) -> str:
     return f"{value:,.0f}" if value >= 10 else f"{round(value, 3):.2g}"
 
 
+def percentile(ms: float | None) -> str:
+    return f"over {duration(ms)}" if is_beyond_buckets(ms) else duration(ms)
+
+
 def duration(ms: float | None) -> str:
     if ms is None:
         return "\N{EN DASH}"
@@ -176,6 +181,7 @@ def _environment() -> Environment:
         arguments,
         number,
         duration,
+        percentile,
         relative,
         timestamp,
         plural,

@@ -20,7 +20,7 @@ from batchq.core.json import orjson
 from batchq.core.store import Store
 from batchq.errors import StoreFull
 from batchq.features.history.samples import Ring
-from batchq.system.meters import ENDS, OTHER, Counts, Meters
+from batchq.system.meters import BOUNDS_NS, ENDS, OTHER, Counts, Meters
 
 #: An hour, a day and a week. The slots before these hold the queue's own samples.
 RINGS = (Ring(60_000, range(1000, 1061)), Ring(600_000, range(1100, 1245)), Ring(3_600_000, range(1300, 1469)))
@@ -95,6 +95,11 @@ class Writer:
                 return
 
 
+def is_beyond_buckets(quantile_ms: float | None) -> bool:
+    """Whether a quantile is only a lower bound, because all longer times are counted together."""
+    return quantile_ms is not None and quantile_ms >= BOUNDS_NS[-1] / 1e6
+
+
 @dataclass(frozen=True, slots=True)
 class Figures:
     """Describes some attempts. The quantiles are estimates, and None without attempts."""
@@ -129,10 +134,12 @@ class HandlerSummary:
     def p95_change(self) -> float | None:
         """The p95 run time under the newest release, divided by that under the one before.
 
-        None if there are too few attempts to tell, or the difference is small.
+        None if there are too few attempts to tell, one of the times is over an hour, or the difference is small.
         """
         times = [one.p95_ms for one in list(self.releases.values())[-2:] if one.p95_ms and one.count >= MIN_CHANGE_RUNS]
         if len(times) < 2 or max(times) < max(min(times) * MIN_CHANGE_RATIO, min(times) + MIN_CHANGE_MS):
+            return None
+        if is_beyond_buckets(max(times)):
             return None
         return times[1] / times[0]
 
