@@ -1,11 +1,15 @@
 """No row is lost, repeated or cut if the file or the app changes during an import."""
 
 import os
+import zipfile
+from contextlib import suppress
 
 import pytest
 
-from batchq import App, ImportStopped
+from batchq import App, ImportStopped, StoreError
+from batchq.core.chunks import chunked
 from batchq.features.imports.readers import source
+from batchq.features.imports.reports import tracker
 from batchq.job import Retried
 from tests.support.imports import interrupt, on
 from tests.support.operations import acknowledge_one, an_error, register_worker, take
@@ -50,6 +54,39 @@ def test_growing_file_does_not_run_its_cut_row(spool, rows):
     assert (summary["code"], summary["rows"], len(spool.jobs())) == (1, rows, rows)
 
 
+@pytest.mark.parametrize(("end", "rows"), [("}\n", 601), ("", 600)], ids=["whole", "cut"])
+def test_growing_ndjson_file_keeps_its_last_line_if_that_is_whole(spool, end, rows):
+    text = '{"n": 1}\n' * 600 + '{"n": 2' + end
+    spool.write("rows.ndjson", text)
+    with on("moved", lambda: spool.write("rows.ndjson", text + " ")):
+        summary = spool.imported("rows.ndjson", "--job", "load")
+    assert (summary["end"], summary["rows"], len(spool.jobs())) == ("changed", rows, rows)
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("rows.csv", "\n0,", "\n0,longer"),
+        ("rows.csv", "\n3000,x", "\n3000,y"),
+        pytest.param("rows.zip", "\n0,", "\n0,longer", marks=pytest.mark.slow),
+    ],
+    ids=["moved rows", "same size", "zip"],
+)
+def test_import_stops_before_it_reads_a_file_that_overwrites_its_own(spool, name, old, new):
+    def export(text):
+        spool.write("rows.csv", text)
+        with zipfile.ZipFile(spool.folder / "rows.zip", "w") as archive:
+            archive.writestr(zipfile.ZipInfo("rows.csv"), text)
+
+    export(ROWS)
+    os.utime(spool.folder / name, (0, 0))
+    with on("moved", lambda: export(ROWS.replace(old, new))):
+        assert spool.imported(name, "--job", "load")["end"] == "changed"
+    export(ROWS)
+    assert spool.imported(name, "--job", "load")["code"] == 0
+    assert_each_row_has_one_job(spool)
+
+
 def test_import_stops_if_longer_group_names_move_the_ends_of_its_chunks(spool):
     path = spool.folder / spool.write("rows.csv", "n,text\n" + "".join(f"{n},{'x' * 3000}\n" for n in range(900)))
     names = ["g"]
@@ -63,6 +100,32 @@ def test_import_stops_if_longer_group_names_move_the_ends_of_its_chunks(spool):
         names.pop()
         app.import_file(path, "load")
     assert sorted(int(job.kwargs["n"]) for job in spool.jobs()) == list(range(900))
+
+
+@pytest.mark.parametrize("meanwhile", ["crash", "second host"])
+def test_row_that_stopped_a_strict_import_runs_once_after_the_app_is_repaired(spool, monkeypatch, meanwhile):
+    monkeypatch.setattr(chunked, "__defaults__", (5, 1 << 20))
+    monkeypatch.setattr(tracker, "SAVE_S", 3600)
+    path = spool.folder / spool.write("rows.csv", "n\n" + "".join(f"{n}\n" for n in range(20)))
+    groups = {str(n): "all" for n in range(20) if n != 7}
+
+    def crash_after_a_new_chunk():
+        if len(spool.jobs()) > 5:
+            raise StoreError("lost")
+
+    with App(spool.url) as app:
+        app.job(name="load", group=lambda n: groups[n])(lambda n: None)
+        with pytest.raises(ImportStopped):
+            app.import_file(path, "load", strict=True)
+        groups["7"] = "all"
+        hooks = {
+            "crash": on("moved", crash_after_a_new_chunk, once=False),
+            "second host": on("moved", lambda: app.import_file(path, "load", state_dir=str(spool.folder / "second"))),
+        }
+        with hooks[meanwhile], suppress(StoreError):
+            app.import_file(path, "load")
+        assert app.import_file(path, "load").progress().rejected == 0
+    assert sorted(int(job.kwargs["n"]) for job in spool.jobs()) == list(range(20))
 
 
 def test_daily_export_keeps_the_update_of_a_row_that_waits_for_a_retry(spool):

@@ -44,7 +44,8 @@ def test_failed_row_can_be_deleted_while_another_is_corrected(spool):
 def test_new_data_that_repeats_an_import_with_rejected_rows_is_refused(spool, old, new, flags, message):
     load(spool, ROWS)
     work(spool)
-    done = load(spool, ROWS.replace("many", "2").replace(old, new), *flags)
+    path = spool.write("in.csv", ROWS.replace("many", "2").replace(old, new))
+    done = spool.run("import", path, "--job", "load", *(flags or ("--types", "qty:int")))
     done.refused(2, message, "--failed", "--restart", "--only-changed")
     assert work(spool) == []
 

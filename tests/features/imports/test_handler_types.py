@@ -1,6 +1,10 @@
 """`--types handler` with a handler that validates its arguments."""
 
+from datetime import timedelta
+
 import pytest
+
+from batchq import App
 
 APP = """
 from datetime import date, datetime
@@ -48,3 +52,20 @@ def test_regional_values_are_normalized_for_validation(spool, handler):
 @pytest.mark.process
 def test_handler_without_validation_gets_the_original_text(spool):
     assert import_rows(spool, "unvalidated") == ([line.split(";") for line in ROWS.splitlines()[1:]], 0)
+
+
+@pytest.mark.parametrize("types", [None, "handler"])
+def test_durations_are_read_as_hours_minutes_and_seconds(tmp_path, types):
+    seconds = {"01:30:00": 5400, "26:00:05.5": 93605.5, "-0:20:00": -1200, "90": 90, "PT2M": 120, "": None}
+    path, seen = tmp_path / "hours.csv", []
+    path.write_text("task,spent\n" + "".join(f"Review,{cell}\n" for cell in [*seconds, "3:30"]))
+    app = App("memory:")
+
+    @app.job(validate=True)
+    def book(task: str, spent: timedelta | None):
+        seen.append(spent and spent.total_seconds())
+
+    with app, app.testing() as harness:
+        imported = app.import_file(path, book, types=types)
+        harness.run_pending()
+        assert (seen, imported.progress().failed) == (list(seconds.values()), 1)

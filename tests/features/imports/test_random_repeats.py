@@ -1,13 +1,13 @@
 """Seeded imports that are interrupted and repeated while the app changes which rows it rejects.
 
+A second importer, with its own state folder, sometimes runs in the middle of the first.
 Each row must end as exactly one job or one reported rejection. Set BATCHQ__TEST_SEEDS to try other seeds.
 """
 
 import json
-import os
 import random
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -16,8 +16,8 @@ from batchq.core.chunks import chunked
 from batchq.features.imports.part import InputRun
 from batchq.features.imports.reports import tracker
 from batchq.features.imports.reports.queries import list_imports
+from tests.support.seeds import asked_seeds
 
-FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-19").partition("-")
 CHUNK_ROWS = 5
 
 
@@ -57,21 +57,34 @@ class Scenario:
     def run(self, **options):
         return self.app.import_file(self.path, self.name, types="number:int,count:int", allow_rejects=True, **options)
 
-    def run_with_a_fault(self):
-        """After a store error, the importer saves nothing more, as after a kill."""
+    @contextmanager
+    def at_some_point(self, action):
         rng = self.rng
-        error = rng.choice([KeyboardInterrupt(), StoreError("lost")])
         event = rng.choice(["moved", "sending", "stored"])
         original, calls = getattr(InputRun, event), iter(range(rng.randint(0, 8), -999, -1))
 
         def hook(*args, **kwargs):
             original(*args, **kwargs)
             if next(calls) == 0:
-                raise error
+                action()
 
-        with self.patch.context() as patch, suppress(KeyboardInterrupt, StoreError, ImportStopped):
+        with self.patch.context() as patch:
             patch.setattr(InputRun, event, hook)
-            self.run(strict=rng.random() < 0.2)
+            yield
+
+    def fail(self):
+        """After a store error, the importer saves nothing more, as after a kill."""
+        raise self.rng.choice([KeyboardInterrupt(), StoreError("lost")])
+
+    def run_with_a_fault(self, **options):
+        with self.at_some_point(self.fail), suppress(KeyboardInterrupt, StoreError, ImportStopped):
+            self.run(strict=self.rng.random() < 0.2, **options)
+
+    def maybe_run_on_second_host(self):
+        if self.rng.random() < 0.5:
+            run = self.rng.choice([self.run, self.run_with_a_fault])
+            with suppress(ImportStopped):
+                run(state_dir=str(self.path.parent / "second"))
 
     def change_app(self):
         share = self.rng.choice([0, 0.05, 0.3])
@@ -89,10 +102,12 @@ class Scenario:
     def play(self):
         for _ in range(self.rng.randint(1, 4)):
             self.change_app()
-            self.run_with_a_fault()
+            with self.at_some_point(self.maybe_run_on_second_host):
+                self.run_with_a_fault()
         self.change_app()
         try:
-            result = self.run()
+            with self.at_some_point(self.maybe_run_on_second_host):
+                result = self.run()
         except ImportStopped:
             self.refused = set()
             result = self.run()
@@ -109,7 +124,7 @@ class Scenario:
 
 @pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:line .* is valid now", "ignore:line .* is rejected, but")
-@pytest.mark.parametrize("seed", range(int(FIRST), int(LAST or FIRST) + 1))
+@pytest.mark.parametrize("seed", asked_seeds("0-19"))
 def test_each_row_is_one_job_or_one_rejection(place, seed, monkeypatch):
     with App(place.url, prefix=place.prefix, spool=str(place.folder / "fallback"), durability="process") as app:
         Scenario(app, place.folder, seed, monkeypatch).play()

@@ -257,6 +257,8 @@ def test_file_without_a_header_is_refused(read, text):
         ("id,2026-01-01,2026-02-01\n1,2026-01-03,2026-02-04\n2,2026-01-05,2026-02-07\n", "may be a row of data"),
         ("Ann,open\nBo,sent\nCy,open\n", "may be a row of data"),
         ("day,item\nMonday,Tea\n,Summe\n", "may hold totals"),
+        ("status,cost\nPaused,4\nTotal: Account,4\n", "'Total: Account' and may hold totals"),
+        pytest.param("status,cost\n" + "Paused,4\n" * 2000 + "SUMME: Konto,4\n", "may hold totals", id="late total"),
         ("id   name\n1    Ann\n", "delimiter"),
         ("a\nPlze\xf2\n", "cp1250 or iso8859-2: Plzeň"),
         ('{"a": [1234.123456789012345678]}', "digits of 1234.123456789012345678"),
