@@ -261,3 +261,25 @@ def test_demo_fills_every_page_at_phone_width(page, tmp_path):
         finally:
             demo.terminate()
     assert (demo.returncode, list(tmp_path.iterdir())) == (0, [])
+
+
+def test_refresh_moves_no_button_from_under_the_pointer(app, page):
+    def add_and_poll(job_id, delay):
+        app.echo.options(job_id=job_id).enqueue_in(delay)
+        page.evaluate("refresh({ isPoll: true })")
+
+    for days in 3, 4, 5:
+        app.echo.options(job_id=f"day-{days}").enqueue_in(f"{days}d")
+    with mounted(app, page):
+        page.goto(f"{page.url}jobs?state=delayed")
+        page.hover("tr[data-key$=day-4] button")
+        assert page.evaluate("Boolean(isHeld())")
+        add_and_poll("day-2", "2d")
+        page.mouse.down()
+        page.mouse.up()
+        page.wait_for_selector("tr[data-key$=day-2]")
+        assert [job.id for job in app.jobs(state="pending")] == ["day-4"]
+        # The page is live after a click, until the pointer aims at another button.
+        assert not page.evaluate("Boolean(isHeld())")
+        page.hover("tr[data-key$=day-5] button")
+        assert page.evaluate("Boolean(isHeld())")

@@ -72,3 +72,22 @@ def test_running_pool_follows_the_dashboard(rig):
         rig.until_counts(done=4, pending=2)
         client.press("/workers", "Unquiet")
         rig.until_counts(done=6)
+
+
+def test_enqueue_form_reads_false_and_none_or_asks(app, client):
+    @app.job(name="migrate")
+    def migrate(plain, force: bool, limit: int | None, name: str, notify=True):
+        pass
+
+    typed = {"plain": "1", "force": "False", "limit": "None", "name": "False", "notify": "False"}
+    fields = {"job": "migrate", "can_confirm": 1} | {f"arg.{name}": text for name, text in typed.items()}
+    client.submit("/actions/enqueue", **fields)
+    assert "enter false" in client.submit("/actions/enqueue", **fields | {"arg.plain": "False"}).json()["detail"]
+    [job] = app.jobs()
+    assert (list(job.args), job.kwargs) == ([1, False, None, "False"], {"notify": False})
+
+
+def test_backlog_has_no_button_that_would_change_other_jobs(app, client):
+    app.die.enqueue_many([("acme", "news"), ("acme ", "news"), (" acme", "bill")])
+    assert client.html("/backlog?by=arg:0").count("actions/cancel") == 2
+    assert "actions/cancel" not in client.html("/backlog?by=arg:1&argument=0%3Dacme")
