@@ -192,3 +192,19 @@ def test_received_event_is_found_in_the_history(app):
         jobs.run_pending()
         [run] = app.runs("evt #3")
     assert run.details == {"event_id": "evt #3", "url": "/q/mail/send?shop=7&token=***", "source": "shop"}
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"Upgrade": "h2c", "Content-Length": "12"}, 400),
+        ({"Upgrade": "h2c", "Transfer-Encoding": "chunked"}, 400),
+        ({"Content-Length": "12"}, 400),
+        ({"Upgrade": "h2c"}, 202),
+        ({"Transfer-Encoding": "chunked"}, 202),
+    ],
+)
+def test_event_is_refused_if_the_server_has_dropped_its_body(app, headers, status):
+    assert web(app).post("/q/mail/send", headers=headers).status_code == status
+    assert len(list(app.jobs())) == (status == 202)
+    assert web(app).post("/q/mail/send", content=b'{"order": 7}', headers=headers).status_code == 202
