@@ -12,6 +12,7 @@ from batchq.job import NewJob, Snoozed, pack_error
 from batchq.spool import drop
 from tests.cli.apps import APP
 from tests.support.commands import JobFactory, Run
+from tests.support.operations import a_job
 from tests.support.servers import Servers, flavours, free_port
 
 
@@ -182,3 +183,14 @@ def test_job_with_an_unknown_handler_is_reported(run, scene):
     scene.store.acknowledge("default", worker, [Snoozed(claim, 60_000, error)])
     assert "1 job parked for the handler missing, which the workers do not know" in run("doctor").ended(1).out
     assert run("dead", "--retrying", "--json").ended(0).json["kind"] == "UnknownHandler"
+
+
+def test_settings_in_the_apps_code_apply_with_a_configured_url(run, here, server):
+    (here / "own.py").write_text(
+        "from batchq import App\napp = App(spool='own-spool', timeout=30)\napp.job(name='send')(lambda: None)\n"
+    )
+    drop(str(here / "own-spool"), [("default", a_job("stranded"))])
+    done = run("doctor", "own:app", "--json", env={"BATCHQ_URL": server})
+    assert "own-spool" in str(findings_about(done.lines, "spool"))
+    assert "timeout (" in findings_about(done.lines, "settings")[0]["text"]
+    assert "no time limit" not in done.out
