@@ -11,6 +11,8 @@ good unless the receiver always fails on it. A cell passes if, with the breaker:
 
 circuits/verdict.py lists the cells that are known to fail. The exit code is 1 if another cell fails, or if one of those
 exceeds its ceilings.
+
+A further column shows each webhook cell with the options that docs/webhooks.md recommends. It has no verdict.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from fnmatch import fnmatch
 
 from circuits.cells import CELLS
 from circuits.events import Result
-from circuits.simulation import simulate
+from circuits.simulation import Options, simulate
 from circuits.verdict import faults
 
 from batchq import __version__
@@ -40,15 +42,18 @@ def describe(result: Result) -> str:
 
 def run_cell(cell: str, seed: int) -> str:
     """Print the cell's row, and return its verdict."""
-    result = simulate(cell, has_breaker=True, seed=seed)
-    without = simulate(cell, has_breaker=False, seed=seed)
+    result = simulate(cell, Options.DEFAULT, seed=seed)
+    without = simulate(cell, Options.NO_BREAKER, seed=seed)
+    recommended = "-"
+    if "/plain-" not in cell:
+        recommended = describe(simulate(cell, Options.RECOMMENDED, seed=seed))
     if too_high := faults(cell, result, without):
         verdict = "FAILS"
     elif too_high := faults(cell, result, without, accept_known=False):
         verdict = "known"
     else:
         verdict = "ok"
-    print(f"{cell:40}{describe(result):36}{describe(without):36}{verdict}", *too_high, flush=True)
+    print(f"{cell:40}{recommended:36}{describe(result):36}{describe(without):36}{verdict}", *too_high, flush=True)
     return verdict
 
 
@@ -64,7 +69,7 @@ def main() -> int:
     print(__doc__.partition("\n")[0])
     print(f"batchq {__version__}, seed {args.seed}")
     print("The figures are the median and 95th percentile of the good events' waits, and their failed requests.")
-    print(f"{'':40}{'With a breaker':36}Without")
+    print(f"{'':40}{'Recommended options':36}{'Default breaker':36}No breaker")
     verdicts = Counter(run_cell(cell, args.seed) for cell in cells)
     print(f"Passed: {verdicts['ok']}. Known to fail: {verdicts['known']}. Failed: {verdicts['FAILS']}.")
     return 1 if verdicts["FAILS"] else 0

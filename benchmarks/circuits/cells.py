@@ -1,7 +1,7 @@
 """The cells of the matrix. Each is named scenario/traffic.
 
-A cell delivers webhooks with the default options, unless its name ends in /plain-N. It then runs an ordinary handler
-with `limit=10`, a `Breaker` and N attempts.
+A cell delivers webhooks, unless its name ends in /plain-N. It then runs an ordinary handler with `limit=10`,
+a `Breaker` and N attempts.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from typing import Any
 from circuits.receivers import (
     DOWN,
     ERROR,
+    FORBIDDEN,
     GATEWAY_TIMEOUT,
+    NOT_FOUND,
     UNREACHABLE,
     Answer,
     Receiver,
@@ -82,6 +84,8 @@ SCENARIOS = _GENERAL | {
     "down-3h-few-events": Scenario(lambda: down(3 * HOUR, ERROR), events=4, outage_s=3 * HOUR),
     "down+bucket-80%-used": Scenario(lambda: down(20, then=bucket(1, 3)), events=600, per_second=0.8),
     "bucket-as-500": Scenario(lambda: bucket(2, 5, refusal=ERROR)),
+    "bucket-as-403": Scenario(lambda: bucket(2, 20, refusal=FORBIDDEN), events=120),
+    "down-as-404": Scenario(lambda: down(100, NOT_FOUND), events=120, per_second=0.5),
     "down-twice": Scenario(lambda: down(20, then=down_between(30.3, 1500)), events=100),
     "bucket-and-failures=1": Scenario(lambda: bucket(10, 20), events=300, breaker={"failures": 1}),
     "window-and-reset=1": Scenario(
@@ -104,6 +108,8 @@ CELLS = [
     "down-3h-few-events/backlog",
     "down+bucket-80%-used/steady",
     "bucket-as-500/steady",
+    "bucket-as-403/backlog",
+    "down-as-404/steady",
     "down-twice/backlog",
     "bucket-and-failures=1/backlog/plain-10",
     "window-and-reset=1/steady/plain-10",

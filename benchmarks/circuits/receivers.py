@@ -17,6 +17,8 @@ class Answer(NamedTuple):
 
 
 OK = Answer(200, 0.1)
+FORBIDDEN = Answer(403)
+NOT_FOUND = Answer(404)
 REFUSED = Answer(429)
 ERROR = Answer(500, 0.1)
 BAD_GATEWAY = Answer(502)

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.benchmarks import BENCHMARKS, import_benchmark
 
+Options = import_benchmark("circuits.simulation").Options
 simulate = import_benchmark("circuits.simulation").simulate
 faults = import_benchmark("circuits.verdict").faults
 
@@ -37,10 +38,19 @@ def without_logs():
     ],
 )
 def test_breaker_spares_the_receiver_and_delivers_the_good_events(cell):
-    result = simulate(cell, has_breaker=True)
-    without = simulate(cell, has_breaker=False)
+    result = simulate(cell, Options.DEFAULT)
+    without = simulate(cell, Options.NO_BREAKER)
     assert (result.dead, result.left) == (0, 0)
     assert faults(cell, result, without) == [], (result, without)
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("without_logs")
+@pytest.mark.parametrize("cell", ["down-as-404/steady", pytest.param("bucket-as-403/backlog", marks=pytest.mark.slow)])
+def test_recommended_options_deliver_the_events_that_die_by_default(cell):
+    assert simulate(cell, Options.DEFAULT).dead > 0
+    result = simulate(cell, Options.RECOMMENDED)
+    assert (result.dead, result.left) == (0, 0)
 
 
 @pytest.mark.process
