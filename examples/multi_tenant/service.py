@@ -30,7 +30,7 @@ from sqlalchemy import create_engine, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.schema import CreateSchema
 
-from batchq import App, Dead, current_job, webhooks
+from batchq import App, Breaker, Dead, current_job, webhooks
 from batchq.sqlalchemy import enqueue_on_commit, use_outbox
 
 app = App(spool=Path(__file__).parent / "var/shop")
@@ -74,7 +74,14 @@ def secrets_of(url: str) -> list[str]:
 
 
 # Private addresses are refused, except those in SHOP_ALLOW.
-deliver = webhooks.register(app, secrets=secrets_of, ordered=True, allow=os.environ.get("SHOP_ALLOW", "").split())
+deliver = webhooks.register(
+    app,
+    secrets=secrets_of,
+    ordered=True,
+    allow=os.environ.get("SHOP_ALLOW", "").split(),
+    dead_statuses=[400, 410, 422],
+    breaker=Breaker(failures=20, reset=2),
+)
 
 
 def use_schema(session: Session, name: str) -> None:
