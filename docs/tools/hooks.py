@@ -41,9 +41,10 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str
             return f"]({up}{_ELSEWHERE[target]}{hash_}{anchor})"
         if target.startswith(("../deploy", "../examples")):
             name = target.removeprefix("../").rstrip("/")
-            # A directory has no page, so link to its first file.
+            # A directory has no page, so link to its first Python file. The site lacks the others.
             path = ROOT / name
-            name = f"{name}/{sorted(one.name for one in path.iterdir() if one.is_file())[0]}" if path.is_dir() else name
+            if path.is_dir():
+                name = f"{name}/{min(path.glob('*.py')).name}"
             return f"]({up}{name})"
         return match[0]
 

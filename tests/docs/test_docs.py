@@ -276,7 +276,7 @@ CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
 def test_only_the_expected_blocks_are_not_run() -> None:
     """These blocks install packages or need a damaged spool."""
     pages = Counter(line.partition(":")[0] for line in skipped_blocks(PAGES))
-    assert pages == {"README.md": 2, "tutorial.md": 1, "spool.md": 1}
+    assert pages == {"README.md": 2, "tutorial.md": 1, "stores.md": 1}
 
 
 def test_readme_figures_match_the_benchmark_results() -> None:
