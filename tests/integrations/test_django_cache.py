@@ -59,3 +59,12 @@ def test_pool_and_doctor_warn_of_a_cache_in_the_database_of_the_jobs(redis_rig):
 )
 def test_spellings_of_one_database_are_recognized(url, location, is_shared):
     assert any(aliases_in_database({"default": {"LOCATION": location}}, url)) == is_shared
+
+
+@pytest.mark.parametrize(
+    ("location", "database"),
+    [("redis://localhost", 10), ("redis://localhost/", 10), ("redis://localhost/0", 0), ("redis://localhost?db=0", 0)],
+)
+def test_db_option_applies_if_the_location_names_no_database(location, database):
+    caches = {"default": {"LOCATION": location, "OPTIONS": {"db": "10"}}}
+    assert [n for n in (0, 10) if any(aliases_in_database(caches, f"redis://localhost/{n}"))] == [database]
