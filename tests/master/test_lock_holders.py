@@ -5,6 +5,8 @@ import sys
 import pytest
 
 from batchq.core.states import State
+from batchq.spool.disk import fs, switch_interval
+from batchq.spool.disk.writelock import WriteLock
 from tests.support.pools import on_spool
 from tests.support.snippets import override, time_limits_after
 
@@ -26,9 +28,9 @@ def intervals(own):
     while not seen:
         pass
     app.enqueue("other", queue="other")
-    while sys.getswitchinterval() < 0.001:
+    while (interval := sys.getswitchinterval()) < 0.001:
         pass
-    return [*set(seen), sys.getswitchinterval()]
+    return [*set(seen), interval]
 """
 
 
@@ -37,6 +39,19 @@ def test_worker_shortens_only_the_default_switch_interval_and_only_while_it_writ
     jobs = rig.enqueue_many("intervals", [(None,), (0.002,)])
     rig.run_burst("-q", "default")
     assert [rig.job(job).result for job in jobs] == [[64e-6, 0.005], [0.002, 0.002]]
+
+
+def test_interval_is_short_if_another_thread_unlocks_just_before_the_attempt(request, rig, monkeypatch):
+    monkeypatch.setattr(switch_interval, "_may_change", True)
+    first, second = (WriteLock(str(rig.folder / "lock")) for _ in range(2))
+    for lock in (first, second):
+        lock.open()
+        request.addfinalizer(lock.close)
+    first.lock()
+    try_lock = fs.try_lock
+    monkeypatch.setattr(fs, "try_lock", lambda fd: first.unlock() or try_lock(fd))
+    second.lock()
+    assert sys.getswitchinterval() == 64e-6
 
 
 RUNAWAY = """
