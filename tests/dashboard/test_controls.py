@@ -1,5 +1,7 @@
 """Changing limits and quieting pools from the dashboard."""
 
+from typing import Literal
+
 from batchq import App
 from batchq.core.states import State
 from tests.support.dashboard import HTML, connect
@@ -85,6 +87,15 @@ def test_enqueue_form_reads_false_and_none_or_asks(app, client):
     assert "enter false" in client.submit("/actions/enqueue", **fields | {"arg.plain": "False"}).json()["detail"]
     [job] = app.jobs()
     assert (list(job.args), job.kwargs) == ([1, False, None, "False"], {"notify": False})
+
+
+def test_enqueue_form_keeps_a_choice_that_is_named_none(app, client):
+    @app.job(name="export")
+    def export(compression: Literal["None", "Gzip"]):
+        pass
+
+    client.submit("/actions/enqueue", job="export", **{"arg.compression": "None"})
+    assert [list(job.args) for job in app.jobs()] == [["None"]]
 
 
 def test_backlog_has_no_button_that_would_change_other_jobs(app, client):
