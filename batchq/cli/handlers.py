@@ -63,10 +63,7 @@ def _percentile(ms: float | None) -> str:
 def _totals(report: Report) -> None:
     OutputTable(
         Column("HANDLER", min_width=20), Column("QUEUE", optional=1), *_FIGURES, Column("CHANGE", right=True)
-    ).page(
-        (one.handler, one.queue, *_cells(one.total), "-" if one.p95_change is None else f"{one.p95_change - 1:+.0%}")
-        for one in report.handlers
-    )
+    ).page((one.handler, one.queue, *_cells(one.total), one.describe_change() or "-") for one in report.handlers)
 
 
 def _over_time(report: Report) -> None:

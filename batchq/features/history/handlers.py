@@ -134,14 +134,19 @@ class HandlerSummary:
     def p95_change(self) -> float | None:
         """The p95 run time under the newest release, divided by that under the one before.
 
-        None if there are too few attempts to tell, one of the times is over an hour, or the difference is small.
+        None if there are too few attempts to tell, or the difference is small. A time over an hour counts as one hour.
         """
         times = [one.p95_ms for one in list(self.releases.values())[-2:] if one.p95_ms and one.count >= MIN_CHANGE_RUNS]
         if len(times) < 2 or max(times) < max(min(times) * MIN_CHANGE_RATIO, min(times) + MIN_CHANGE_MS):
             return None
-        if is_beyond_buckets(max(times)):
-            return None
         return times[1] / times[0]
+
+    def describe_change(self) -> str:
+        """Return `p95_change` as a percentage, or "" if there is none."""
+        if (change := self.p95_change) is None:
+            return ""
+        is_understated = any(is_beyond_buckets(one.p95_ms) for one in list(self.releases.values())[-2:])
+        return f"{change - 1:+.0%}" + (" or more" if is_understated else "")
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self) | {"p95_change": self.p95_change}

@@ -46,13 +46,30 @@ def test_percentile_beyond_the_last_bucket_is_a_lower_bound(run, scene, url):
     report(scene.store, "v1", 600_000, Completed(claim))
     report(scene.store, "v2", 5 * 3_600_000, Completed(claim))
     line = run("handlers").ended(0).out.splitlines()[1]
-    assert (line.count(">1h"), line.split()[-1]) == (1, "-")
+    assert line.count(">1h") == 1
+    assert line.endswith("% or more")
+    [summary] = run("handlers", "--json").ended(0).json["handlers"]
+    assert summary["p95_change"] > 5
     with App(url) as app, connect(app) as client:
         page = client.text("/handlers?job=send")
     assert "over 1h" in page
+    assert "% or more" in page
     assert "longer times are drawn as 1h" in page
 
 
 def test_result_of_a_job_that_is_not_found_allows_for_the_fallback_spool():
-    with App("memory:") as app, pytest.raises(ResultGone, match=r"may also still run.* fallback spool"):
+    with App("memory:") as app, pytest.raises(ResultGone, match=r"may still run.* fallback spool"):
         app.ref("order").result()
+
+
+@pytest.mark.parametrize("command", ["cancel", "show"])
+def test_command_that_does_not_find_a_job_says_that_it_may_still_run(run, scene, command):
+    scene.pending("other")
+    run(command, "order").ended(1, "may still run", "fallback spool")
+
+
+def test_page_that_does_not_find_a_job_says_that_it_may_still_run():
+    with App("memory:") as app, connect(app) as client:
+        response = client.get("/job?id=order")
+    assert response.status_code == 404
+    assert "may still run" in response.text
