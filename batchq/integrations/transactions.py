@@ -43,4 +43,4 @@ def outcome_of(transactions: Iterable[AppTransaction]) -> bool | None:
 
 def may_be_shared(changes: AppTransaction) -> bool:
     """Return whether code outside the transaction's `step` may have made changes in it unnoticed."""
-    return isinstance(changes, sqlalchemy_transactions.Changes) and changes.transaction.may_be_shared
+    return isinstance(changes, sqlalchemy_transactions.Changes) and not changes.transaction.scopes

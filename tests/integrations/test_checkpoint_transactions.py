@@ -218,8 +218,19 @@ def test_rollback_in_a_parallel_step_drops_only_steps_that_share_its_session(eng
         assert len(app.steps(job.id).steps) == len(rows(engine)) == (0 if is_shared else 1)
 
 
-@pytest.mark.parametrize("change", ["edit", "delete", "edit and flush"])
-def test_parallel_steps_that_change_objects_of_one_session_are_repeated_after_its_rollback(engine, change):
+@pytest.mark.parametrize(
+    ("change", "commits_first", "slow_has_task"),
+    [
+        ("edit", True, True),
+        ("edit", True, False),
+        ("delete", True, True),
+        ("edit and flush", True, True),
+        ("edit and flush", False, True),
+    ],
+)
+def test_parallel_steps_that_change_objects_of_one_session_are_repeated_after_its_rollback(
+    engine, change, commits_first, slow_has_task
+):
     app, failures = App("memory:"), [OSError()]
     with engine.begin() as connection:
         connection.execute(insert(Item), [{"number": 1}, {"number": 2}])
@@ -253,9 +264,15 @@ def test_parallel_steps_that_change_objects_of_one_session_are_repeated_after_it
             has_returned.set()
 
         with orm.Session(engine, expire_on_commit=False) as session:
-            with session.begin():
-                first, second = session.scalars(select(Item).order_by(Item.number))
-            await asyncio.gather(job.astep("slow", slow), fast_branch())
+            first, second = session.scalars(select(Item).order_by(Item.number))
+            if commits_first:
+                session.commit()
+            if slow_has_task:
+                await asyncio.gather(job.astep("slow", slow), fast_branch())
+            else:
+                branch = asyncio.create_task(fast_branch())
+                await job.astep("slow", slow)
+                await branch
             if failures:
                 raise failures.pop()
             session.commit()
@@ -307,6 +324,49 @@ def test_task_can_sleep_beside_a_step_whose_session_has_earlier_objects(engine, 
         harness.run_for(60)
         assert ref.status() == "completed"
     assert len(calls) == runs
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_rollback_of_a_session_that_one_task_uses_alone_repeats_no_other_step(engine, flushes):
+    app, calls = App("memory:"), []
+    with engine.begin() as connection:
+        connection.execute(insert(Item))
+
+    @app.job(durable=True)
+    async def work():
+        job = current_job()
+        has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+        async def edit(session, item):
+            item.number = 10
+            if flushes:
+                session.flush()
+            has_begun.set()
+            await may_end.wait()
+            if job.token == 1:
+                raise OSError
+            session.commit()
+
+        async def edit_branch():
+            with orm.Session(engine) as session:
+                with session.begin():
+                    item = session.scalars(select(Item)).one()
+                await job.astep("edit", edit, session, item)
+
+        async def send():
+            await has_begun.wait()
+            calls.append("sent")
+
+        async def send_branch():
+            await job.astep("send", send)
+            may_end.set()
+
+        await asyncio.gather(edit_branch(), send_branch())
+
+    with app.testing() as harness:
+        work.enqueue()
+        harness.run_for(60)
+    assert (rows(engine), calls) == ([10], ["sent"])
 
 
 def test_commit_in_another_thread_saves_the_cursor(engine):
