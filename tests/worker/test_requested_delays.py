@@ -54,15 +54,25 @@ def test_task_group_in_a_step_snoozes_the_last_attempt(durable):
     assert waits_of(work, durable=durable, max_attempts=1) == [(60, 0)]
 
 
-def test_request_from_a_task_group_is_not_bisected():
-    sizes = []
-
+@pytest.mark.parametrize("bisect", [False, True])
+def test_request_from_a_task_group_delays_the_jobs_of_a_batch_handler(bisect):
     async def work(jobs):
-        sizes.append(len(jobs))
         await raise_in_tasks([Retry(after=60)])
 
-    assert waits_of(work, jobs=4, batch=4, bisect=True) == [(60, 1)] * 4
-    assert sizes == [4]
+    assert waits_of(work, jobs=4, batch=4, bisect=bisect) == [(60, 1)] * 4
+
+
+def test_bisecting_keeps_the_retry_of_one_task_from_failing_the_other_jobs():
+    app = App("memory:")
+
+    @app.job(batch=4, bisect=True, max_attempts=1, result=True)
+    async def work(jobs):
+        await raise_in_tasks([Retry() for job in jobs if job.args[0] == 2])
+
+    with app.testing() as harness:
+        refs = [work.enqueue(number) for number in range(4)]
+        harness.run_pending()
+        assert [ref.status() for ref in refs] == ["completed", "completed", "dead", "completed"]
 
 
 def test_retry_after_header_may_have_a_fraction():
