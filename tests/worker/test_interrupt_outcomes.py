@@ -31,9 +31,13 @@ KINDS = {
 }
 
 
-def check(cases):
+def outcomes_of(cases):
     command = [sys.executable, Path(__file__).with_name("reacting_handlers.py"), *map(" ".join, cases)]
-    lines = subprocess.check_output(command, text=True).splitlines()
+    return subprocess.check_output(command, text=True).splitlines()
+
+
+def check(cases):
+    lines = outcomes_of(cases)
     expected = {(kind, cause, reaction): OUTCOMES[cause][reaction] for kind, cause, reaction in cases}
     # A stopping worker does not call the halves of a list, so it cannot tell which job has the final error.
     for case in product(["bisect"], ["shutdown"], ["dead_on", "unlisted"]):
@@ -55,6 +59,10 @@ def test_one_case_of_each_rule():
             ("bisect", "timeout", "replaces"),
         ]
     )
+
+
+def test_job_that_returns_to_its_queue_does_not_begin_its_undo():
+    assert outcomes_of([("around_step", "shutdown", "replaces")]) == ["returned"]
 
 
 @pytest.mark.slow
