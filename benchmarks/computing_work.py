@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import time
 
 from batchq import App, current_job
 
 app = App()
-
-
-@app.on_worker_start
-def discard_output() -> None:
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
 
 
 @app.job

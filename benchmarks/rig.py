@@ -231,7 +231,7 @@ def workers(
     command = [sys.executable, "-m", "batchq", "start", "-n", str(count), "--log-level", "error", *args]
     command += ["-q", queue] if queue else []
     command.append(f"{module}:app")
-    process = subprocess.Popen(command, cwd=HERE, env=environment, stdin=subprocess.DEVNULL)
+    process = subprocess.Popen(command, cwd=HERE, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     try:
         wait_until(lambda: len(app.store.leases(queue or "default").ends) >= count, f"{count} workers are there")
         yield psutil.Process(process.pid)
