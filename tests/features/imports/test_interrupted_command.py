@@ -10,6 +10,7 @@ from batchq.core.chunks import chunked
 from batchq.features.imports.part import InputRun
 from tests.features.imports.helpers import lose_data, work
 from tests.support.imports import interrupt, on
+from tests.support.servers import flavours
 
 
 @pytest.mark.parametrize(
@@ -69,14 +70,14 @@ def test_advice_to_keep_waiting_for_a_pipe_writes_its_table(spool, monkeypatch):
     assert "bad" in (spool.folder / "my rows.csv").read_text()
 
 
-@pytest.mark.parametrize("place", ["redis"], indirect=True)
+@pytest.mark.parametrize("place", flavours(), indirect=True)
 def test_follow_fails_if_the_store_loses_the_import(place, monkeypatch):
     monkeypatch.setattr(Lines, "stage", lambda *_: lose_data(place) if place.jobs() else None)
     done = place.run("import", place.write("in.csv", "id\n1\n"), "--job", "load", "--follow")
     done.ended(1, "the store has lost this import")
 
 
-@pytest.mark.parametrize("place", ["redis"], indirect=True)
+@pytest.mark.parametrize("place", flavours(), indirect=True)
 @pytest.mark.parametrize("flag", ["--follow", "--failed=failed.csv"])
 def test_import_that_is_lost_right_after_its_last_row_is_reported(place, flag):
     with on("_finish", lambda: lose_data(place)):
