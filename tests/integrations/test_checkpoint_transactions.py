@@ -14,13 +14,29 @@ from tests.support.program import Program
 
 require("sqlalchemy", "aiosqlite")
 
-from sqlalchemy import Column, Integer, create_engine, event, insert, orm, select, text  # noqa: E402
+from sqlalchemy import JSON, Column, ForeignKey, Integer, create_engine, event, insert, orm, select, text  # noqa: E402
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine  # noqa: E402
 
+Base = orm.declarative_base()
 
-class Item(orm.declarative_base()):
+
+class Item(Base):
     __tablename__ = "items"
     number = Column(Integer, primary_key=True)
+
+
+class Card(Base):
+    __tablename__ = "cards"
+    number = Column(Integer, primary_key=True)
+    account = Column(ForeignKey("accounts.number"))
+
+
+class Account(Base):
+    __tablename__ = "accounts"
+    number = Column(Integer, primary_key=True)
+    balance = Column(Integer, default=0)
+    notes = Column(JSON)
+    cards = orm.relationship(Card, lazy="selectin")
 
 
 @pytest.fixture
@@ -223,7 +239,7 @@ def test_rollback_in_a_parallel_step_drops_only_steps_that_share_its_session(eng
     [
         ("edit", True, True),
         ("edit", True, False),
-        ("delete", True, True),
+        ("delete", False, True),
         ("edit and flush", True, True),
         ("edit and flush", False, True),
     ],
@@ -283,10 +299,8 @@ def test_parallel_steps_that_change_objects_of_one_session_are_repeated_after_it
     assert rows(engine) == ([10] if change == "delete" else [10, 20])
 
 
-@pytest.mark.parametrize(
-    ("loads_in_step", "end", "runs"), [(False, "commit", 1), (False, "rollback", 2), (True, "rollback", 1)]
-)
-def test_task_can_sleep_beside_a_step_whose_session_has_earlier_objects(engine, loads_in_step, end, runs):
+@pytest.mark.parametrize(("loads_in_step", "end"), [(False, "commit"), (False, "rollback"), (True, "rollback")])
+def test_task_can_sleep_beside_a_step_whose_session_has_earlier_objects(engine, loads_in_step, end):
     app, calls = App("memory:"), []
     with engine.begin() as connection:
         connection.execute(insert(Item))
@@ -323,7 +337,158 @@ def test_task_can_sleep_beside_a_step_whose_session_has_earlier_objects(engine, 
         ref = work.enqueue()
         harness.run_for(60)
         assert ref.status() == "completed"
-    assert len(calls) == runs
+    assert calls == ["sent"]
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_sessions_that_the_handler_loads_for_each_step_do_not_repeat_committed_steps(engine, writes):
+    app = App("memory:")
+    with engine.begin() as connection:
+        connection.execute(insert(Account), [{"number": 1}, {"number": 2}])
+
+    @app.job(durable=True)
+    async def work():
+        job = current_job()
+        has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+        async def credit_slowly(session, account):
+            account.balance += 10
+            if writes:
+                # SQLite has one writer, so this writes where it does not block the other step.
+                session.connection().execute(text("CREATE TEMPORARY TABLE IF NOT EXISTS notes (note TEXT)"))
+            has_begun.set()
+            await may_end.wait()
+            if job.token == 1:
+                raise OSError
+            session.commit()
+
+        async def credit(session, account):
+            await has_begun.wait()
+            account.balance += 10
+            session.commit()
+
+        async def credit_first(session, account):
+            await job.astep("second", credit, session, account)
+            may_end.set()
+
+        with orm.Session(engine, expire_on_commit=False) as one, orm.Session(engine, expire_on_commit=False) as two:
+            first, second = one.get(Account, 1), two.get(Account, 2)
+            one.commit()
+            two.commit()
+            await asyncio.gather(job.astep("first", credit_slowly, one, first), credit_first(two, second))
+
+    with app.testing() as harness:
+        work.enqueue()
+        harness.run_for(60)
+    with engine.connect() as connection:
+        assert list(connection.scalars(select(Account.balance))) == [10, 10]
+
+
+def test_step_that_flushes_the_edits_of_its_own_task_repeats_no_other_step(engine):
+    app, calls = App("memory:"), []
+    with engine.begin() as connection:
+        connection.execute(insert(Account))
+
+    @app.job(durable=True)
+    async def work():
+        job = current_job()
+        has_flushed, may_end = asyncio.Event(), asyncio.Event()
+
+        def edit(session):
+            session.get(Account, 1).balance += 10
+
+        async def save(session):
+            session.flush()
+            has_flushed.set()
+            await may_end.wait()
+            if job.token == 1:
+                raise OSError
+            session.commit()
+
+        async def edit_branch():
+            with orm.Session(engine) as session:
+                await job.astep("edit", edit, session)
+                await job.astep("save", save, session)
+
+        async def send():
+            await has_flushed.wait()
+            calls.append("sent")
+
+        async def send_branch():
+            await job.astep("send", send)
+            may_end.set()
+
+        await asyncio.gather(edit_branch(), send_branch())
+
+    with app.testing() as harness:
+        work.enqueue()
+        harness.run_for(60)
+    with engine.connect() as connection:
+        assert (connection.scalar(select(Account.balance)), calls) == (10, ["sent"])
+
+
+@pytest.mark.parametrize("edits_first", [False, True])
+@pytest.mark.parametrize("change", ["set", "append", "remove", "flag", "add"])
+def test_change_to_an_object_of_another_task_is_repeated_after_its_rollback(engine, change, edits_first):
+    app, calls = App("memory:"), []
+    with orm.Session(engine) as session, session.begin():
+        session.add_all([Account(number=1), Account(number=2, notes={}, cards=[Card()])])
+
+    @app.job(durable=True, result=True)
+    async def work():
+        job = current_job()
+        has_begun, has_changed, has_flushed, has_returned = (asyncio.Event() for _ in range(4))
+
+        async def flush(session, account):
+            if edits_first:
+                await has_changed.wait()
+            account.balance = 10
+            has_begun.set()
+            await has_changed.wait()
+            session.flush()
+            has_flushed.set()
+            await has_returned.wait()
+            if job.token == 1:
+                raise OSError
+            session.commit()
+
+        async def edit(session, account):
+            if not edits_first:
+                await has_begun.wait()
+            calls.append(change)
+            if change == "set":
+                account.balance = 20
+            elif change == "append":
+                account.cards.append(Card())
+            elif change == "remove":
+                account.cards.pop()
+            elif change == "flag":
+                orm.attributes.flag_modified(account, "notes")
+            else:
+                session.add(Card())
+            has_changed.set()
+            await has_flushed.wait()
+
+        async def edit_branch(session, account):
+            await job.astep("edit", edit, session, account)
+            has_changed.set()
+            has_returned.set()
+
+        async def load_branch():
+            with orm.Session(engine, expire_on_commit=False) as session:
+                with session.begin():
+                    first, second = session.scalars(select(Account).order_by(Account.number))
+                branch = asyncio.create_task(edit_branch(session, second))
+                await job.astep("flush", flush, session, first)
+                await branch
+
+        await asyncio.create_task(load_branch())
+
+    with app.testing() as harness:
+        ref = work.enqueue()
+        harness.run_for(60)
+        assert ref.status() == "completed"
+    assert calls == [change, change]
 
 
 @pytest.mark.parametrize("flushes", [False, True])
