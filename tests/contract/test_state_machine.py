@@ -12,19 +12,20 @@ import pytest
 from batchq.core.options import OPTIONS, JobOptions
 from tests.contract.machine.backlogs import BacklogSimulation
 from tests.contract.machine.calls import DRAWN, DRAWN_LIMITERS, NOT_STORED
+from tests.contract.machine.rare_events import SCRIPTS, ScriptedSimulation
 from tests.contract.machine.simulation import Simulation
 from tests.support.seeds import ARE_SEEDS_ASKED, asked_seeds, limits_each_seed, time_limit
 
 STEPS = 300
 
-#: Results that the default seeds must reach, or the test has stopped testing them.
+#: Results that the default seeds must reach, or the test has stopped testing them. About half of all seeds
+#: reach each, or more. A rarer result needs a script in `machine/rare_events.py`.
 MUST_HAPPEN = {
-    *(f"enqueue {kind}" for kind in ("known", "duplicate", "older", "replaces", "again", "store full", "queue full")),
-    *(f"acknowledge {code}" for code in ("dead", "cancelled", "superseded", "stale", "settled")),
-    *(f"admit {code}" for code in ("parked", "cancelled", "superseded", "settled")),
+    *(f"enqueue {kind}" for kind in ("known", "duplicate", "older", "replaces", "again", "store full")),
+    *(f"acknowledge {code}" for code in ("cancelled", "superseded", "settled")),
+    *(f"admit {code}" for code in ("parked", "cancelled")),
     *(f"requeue {code}" for code in ("ok", "duplicate")),
-    *("claim held", "expire ok", "checkpoint ok", "schedule ok", "on_dead try 2", "forward ok"),
-    *("renew_batch ok", "renew_batch unknown"),
+    *("claim held", "expire ok", "checkpoint ok", "schedule ok", "forward ok", "renew_batch unknown"),
 }
 
 
@@ -50,6 +51,15 @@ def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_cloc
             raise
         seen += simulation.seen
     assert ARE_SEEDS_ASKED or MUST_HAPPEN - seen.keys() == set()
+
+
+@pytest.mark.parametrize("event", SCRIPTS)
+def test_store_agrees_with_the_model_about_rare_events(backend, host_clock, tmp_path, event):
+    simulation = ScriptedSimulation(backend, host_clock, tmp_path / "fallback")
+    SCRIPTS[event](simulation)
+    assert simulation.seen[event], simulation.log
+    simulation.drain()
+    simulation.clean_up()
 
 
 @pytest.mark.gate

@@ -131,7 +131,7 @@ def draw_call(rng, number, now_ms, bias, *, use=None, batch=""):
         if call.key == EXCLUSIVE_KEY and call.holds_key_until_start:
             continue
         try:
-            job = _build(options, [number, rng.choice(PADDINGS)], now_ms, use)
+            job = build_job(options, [number, rng.choice(PADDINGS)], now_ms, use)
         except ConfigError:
             continue
         job_id = f"{batch}.{number}" if use == "map" else job.id
@@ -144,7 +144,7 @@ def _draw(rng, table, bias):
     return {name: rng.choice(table[name][1]) for name in names}
 
 
-def _build(options, args, now_ms, use):
+def build_job(options, args, now_ms, use):
     given = {name: value.resolve(now_ms) if isinstance(value, FromNow) else value for name, value in options.items()}
     checked = JobOptions()
     if options.get("debounce") is False:

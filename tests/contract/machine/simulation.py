@@ -260,11 +260,13 @@ class Simulation:
         if open_ids and self.chance(0.5):
             self.close_batch(self.rng.choice(open_ids))
         elif not self.backend.is_full:
-            batch_id = f"b{len(self.model.batches)}"
-            callback = callback_start(pack_row("send"), batch_id, "")
-            lease_ms = self.rng.choice([0, 0, BATCH_LEASE_MS])
-            assert self.store.begin(Q, NewBatch(batch_id, "", callback, callback, lease_ms)) == "ok"
-            self.model.batches[batch_id] = Batch(lease_ends_ms=self.now_ms + lease_ms if lease_ms else None)
+            self.begin_batch(self.rng.choice([0, 0, BATCH_LEASE_MS]))
+
+    def begin_batch(self, lease_ms):
+        batch_id = f"b{len(self.model.batches)}"
+        callback = callback_start(pack_row("send"), batch_id, "")
+        assert self.store.begin(Q, NewBatch(batch_id, "", callback, callback, lease_ms)) == "ok"
+        self.model.batches[batch_id] = Batch(lease_ends_ms=self.now_ms + lease_ms if lease_ms else None)
 
     def renew_batch(self):
         for batch_id in list(self.model.batches)[-2:]:
