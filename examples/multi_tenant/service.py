@@ -79,6 +79,7 @@ deliver = webhooks.register(
     secrets=secrets_of,
     ordered=True,
     allow=os.environ.get("SHOP_ALLOW", "").split(),
+    # Any other status is retried, and holds back the endpoint's later events for up to 35 hours.
     dead_statuses=[400, 410, 422],
     breaker=Breaker(failures=20, reset=2),
 )
