@@ -113,7 +113,8 @@ def seconds_of(library: str, name: str, workers: int) -> float:
 
 def measure(args: argparse.Namespace) -> None:
     print(f"\n{f'CPU s, {args.workers} workers':<22}", *(f"{name:>11}" for name in LIBRARIES), " batchq / joblib")
-    for name, case in [*CASES.items()][: 1 if args.smoke else None]:
+    for name in args.cases:
+        case = CASES[name]
         runs: dict[str, list[float]] = {library: [] for library in LIBRARIES[: 3 if case.saves else None]}
         for _ in range(args.repeat):
             for library, seconds in runs.items():
@@ -124,8 +125,19 @@ def measure(args: argparse.Namespace) -> None:
         print(f"{name:<22}", *(f"{median:>11}" for median in medians), ratio, flush=True)
 
 
+def main() -> None:
+    args = rig.begin(
+        __doc__,
+        workers=rig.Option(rig.cores(), 2, "N", "processes in each pool"),
+        cases=rig.Option(list(CASES), ["4 empty"], "NAME", "the rows to measure"),
+    )
+    if not set(args.cases) <= set(CASES):
+        sys.exit(f"Invalid --cases. Choose from {list(CASES)}.")
+    measure(args)
+
+
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--run"]:
         run_map(sys.argv[2], CASES[sys.argv[3]], int(sys.argv[4]), sys.argv[5])
     else:
-        measure(rig.begin(__doc__, workers=rig.Option(rig.cores(), 2, "N", "processes in each pool")))
+        main()
