@@ -284,10 +284,11 @@ def test_readme_figures_match_the_benchmark_results() -> None:
         text = path.read_text("utf-8").lower().replace("**", "").replace(" ms |", " |")
         return {name: rest.split(" | ") for name, rest in re.findall(r"^\| ([^|]+) \| (\d.*) \|$", text, re.M)}
 
-    peers, enqueues = (rows(ROOT / "benchmarks" / "results" / name) for name in ("peers.md", "enqueues.md"))
+    peers = rows(ROOT / "benchmarks" / "results" / "peers.md")
     shown = rows(ROOT / "README.md")
     shown["batchq"], shown["batchq, spool"] = shown.pop("batchq on redis"), shown.pop("batchq on a spool")
-    assert shown == {name: [*peers[name][:2], peers[name][7], *enqueues[name]] for name in shown}
+    columns = (0, 1, 8, 4, 5)
+    assert shown == {name: [peers[name][column] for column in columns] for name in shown}
 
 
 def test_entry_pages_link_to_existing_files() -> None:
