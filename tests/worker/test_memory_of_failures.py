@@ -1,10 +1,14 @@
 """A failed call's variables are freed without a garbage collection, and its exception is not changed."""
 
 import asyncio
+import gc
 import json
+import threading
+import weakref
 
 import pytest
 
+from batchq.system.threads import working_threads
 from batchq.worker.caller import Caller
 from tests.support.pools import on_redis
 
@@ -124,6 +128,28 @@ def test_failed_calls_keep_no_variables(rig, concurrency):
     if concurrency == 1:
         assert not (rig.folder / "kept-between-calls").exists()
     assert pool.workers() == workers
+
+
+def test_check_after_a_timeout_keeps_no_variables_of_other_threads():
+    has_begun, may_end, alive = threading.Event(), threading.Event(), weakref.WeakSet()
+
+    def work():
+        rows = frozenset(range(3))
+        alive.add(rows)
+        has_begun.set()
+        may_end.wait()
+
+    thread = threading.Thread(target=work, name="handler")
+    gc.disable()
+    try:
+        thread.start()
+        has_begun.wait()
+        names = working_threads(())
+        may_end.set()
+        thread.join()
+        assert ("handler" in names, len(alive)) == (True, 0)
+    finally:
+        gc.enable()
 
 
 def test_error_of_an_async_handler_keeps_its_cause_and_its_frames():
