@@ -24,6 +24,10 @@ from tasks import app, divide
 
 pytestmark = pytest.mark.batchq(raises=True)
 
+@pytest.fixture(scope="session", autouse=True)
+def seeds_the_database():
+    divide.enqueue_in("30d", 1)
+
 @pytest.fixture(autouse=True)
 def enqueues_early():
     divide.enqueue(1)
@@ -61,4 +65,35 @@ def test_the_fixture_finds_the_app_and_follows_markers(tmp_path):
     output = program.run("-m", "pytest", "-p", plugin, "--strict-markers", *warnings).stdout
     assert "5 passed, 1 warning" in output
     assert "::test_skipped_tick_gives_a_warning" in output
+    assert not (tmp_path / "spool").exists()
+
+
+LATE_IMPORT = """
+import os
+import pytest
+from batchq import App
+
+@pytest.fixture(scope="session", autouse=True)
+def database():
+    os.environ["DATABASE"] = "test"
+
+@pytest.fixture(scope="module")
+def tasks():
+    import tasks
+    tasks.divide.enqueue(1)
+    return tasks
+
+@pytest.mark.batchq
+def test_database(tasks, batchq_jobs):
+    assert tasks.DATABASE == "test"
+    assert len(batchq_jobs.run_pending()) == 1
+"""
+
+
+@pytest.mark.process
+def test_session_fixtures_run_before_the_marker_imports_the_app(tmp_path):
+    tasks = f"{TASKS}\nimport os\nDATABASE = os.environ['DATABASE']"
+    files = {"tasks.py": tasks, "test_tasks.py": LATE_IMPORT}
+    program = Program(tmp_path, files, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", BATCHQ_APP="tasks:app", DATABASE="real")
+    assert "1 passed" in program.run("-m", "pytest", "-p", "batchq.pytest_plugin").stdout
     assert not (tmp_path / "spool").exists()

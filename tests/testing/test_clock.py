@@ -67,6 +67,18 @@ def test_clock_ahead_of_system_time_warns(app, remind, system_time):
             remind.enqueue_at(datetime.now(UTC) + HOUR)
 
 
+@pytest.mark.parametrize("options", [{}, {"start": "now"}, {"start": "now", "patch_time": True}], ids=str)
+def test_time_frozen_in_the_past_gets_advice_that_works(app, remind, system_time, options):
+    from time_machine import travel
+
+    frozen = datetime(2024, 3, 1, tzinfo=UTC)
+    with app.testing(**options), travel(frozen, tick=False), pytest.warns(RuntimeWarning, match="start=<the frozen"):
+        remind.enqueue_at(datetime.now(UTC) + HOUR)
+    with app.testing(start=frozen) as jobs, travel(frozen, tick=False):
+        remind.enqueue_at(datetime.now(UTC) + HOUR)
+        assert (len(jobs.run_for("59m")), len(jobs.run_for("1m"))) == (0, 1)
+
+
 def test_patched_time_follows_the_clock(app, system_time):
     start, seen = datetime(2030, 1, 1, tzinfo=UTC), []
 
