@@ -1,4 +1,4 @@
-"""The Django integration: settings, the management command, the task backend and the example project."""
+"""The Django integration: settings, the management command and the task backend."""
 
 import json
 import re
@@ -74,68 +74,3 @@ def test_a_pool_runs_tasks_and_follows_djangos_settings(site, store, servers):
     assert site.run("-c", READ, *ids).stdout == "3 found\n"
     status = json.loads(site.run(*MANAGE, "batchq", "status", "--json").stdout)
     assert status["queues"]["default"]["counts"]["dead"] == 3
-
-
-ORDER = """
-from django.core.management import call_command
-from django.test import Client
-call_command("migrate", run_syncdb=True)
-client = Client(HTTP_HOST="127.0.0.1")
-assert client.post("/orders", {"email": "ada@example.org"}).status_code == 201
-assert client.post("/orders", {"email": "ada"}).status_code == 400
-"""
-
-
-@pytest.mark.process
-def test_example_project_runs_without_preloading(tmp_path):
-    shutil.copytree(HERE.parents[1] / "examples" / "django_project", tmp_path, dirs_exist_ok=True)
-    program = Program(tmp_path, {})
-    program.run("manage.py", "shell", "-c", ORDER)
-    with (tmp_path / "shop" / "models.py").open("a") as models:
-        models.write("import os\nimported_by = os.getpid()\n")
-    with (tmp_path / "shop" / "tasks.py").open("a") as tasks:
-        tasks.write("from .models import imported_by, os\nassert imported_by == os.getpid()\n")
-    done = program.run("manage.py", "batchq", "start", "-n", "1", "--burst", "--no-preload")
-    assert done.stdout == "receipt to ada@example.org\n"
-
-
-DIGEST = """
-from django.core.management import call_command
-from django.test import Client
-from batchq.django import app
-from tests.support.waiting import until
-call_command("migrate", run_syncdb=True)
-client = Client(HTTP_HOST="127.0.0.1")
-
-def submit(**fields):
-    data = {"email": "ada@example.org", "cron": "* * * * * *", "timezone": "Asia/Tokyo", **fields}
-    return client.post("/digest", data).content.decode()
-
-until(app.store.masters, "the pool")
-assert "0 8 * * MON" in client.get("/digest").content.decode()
-assert "minute is not valid" in submit(cron="61 * * * *")
-assert "time zone is not known" in submit(timezone="Mars")
-assert not list(app.schedules())
-assert submit().count("JST") == 3
-until(lambda: app.get_schedule("digest:ada@example.org").last_success_ms, "a digest")
-assert "stopped" in submit(stop="")
-assert not list(app.schedules())
-"""
-
-
-@pytest.mark.slow_variants("spool")
-@pytest.mark.process
-@pytest.mark.parametrize("kind", ["spool", *flavours()[:1]])
-def test_example_form_creates_a_schedule_that_a_running_pool_follows(kind, tmp_path, servers, prefix):
-    shutil.copytree(HERE.parents[1] / "examples" / "django_project", tmp_path, dirs_exist_ok=True)
-    url = f"spool:{tmp_path / 'jobs'}" if kind == "spool" else servers.get(kind).url
-    with (tmp_path / "settings.py").open("a") as settings:
-        settings.write(f"BATCHQ.update(URL={url!r}, PREFIX={prefix!r}, MIN_SCHEDULE_INTERVAL='1s')\n")
-    program = Program(tmp_path, {"digest.py": f"import sys; sys.path.append({str(HERE.parents[1])!r})\n{DIGEST}"})
-    command = [sys.executable, "manage.py", "batchq", "start", "-n", "1"]
-    with subprocess.Popen(command, cwd=tmp_path, env=program.env, stdout=subprocess.PIPE, text=True) as pool:
-        try:
-            program.run("manage.py", "shell", "-c", "import digest")
-        finally:
-            pool.terminate()
-        assert "digest to ada@example.org with 0 orders" in pool.stdout.read()

@@ -109,14 +109,14 @@ def commands(example: str) -> list[tuple[str, str]]:
 
 def test_every_example_documents_its_commands() -> None:
     names = sorted(path.name for path in EXAMPLES.glob("*.py"))
-    producers = ["fastapi_sqlalchemy.py", "producer_django.py", "producer_flask.py", "producer_starlette.py"]
+    producers = ["producer_starlette.py"]
     assert names == ["bulk_import.py", "cpu_heavy.py", *producers, "webhooks.py"]
     for name in names:
         shown = commands(name)
         has_own_pool = "with app.pool(" in (EXAMPLES / name).read_text()
         assert shown, name
         assert has_own_pool or any(command.startswith("batchq start ") for command, _ in shown), name
-        web = ("pip ", "uvicorn ", "flask ", "curl ") if name in producers else ()
+        web = ("pip ", "uvicorn ", "curl ") if name in producers else ()
         known = ("python ", "batchq ", "BATCHQ_APP=", *web)
         assert all(command.startswith(known) for command, _ in shown), name
 

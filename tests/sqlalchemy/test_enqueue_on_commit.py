@@ -1,14 +1,12 @@
-"""Enqueueing when a SQLAlchemy session commits, and the FastAPI example."""
+"""Enqueueing when a SQLAlchemy session commits."""
 
 import asyncio
 import threading
-from pathlib import Path
 
 import pytest
 
 from batchq import App, QueueFull
 from tests.support.dependencies import require
-from tests.support.program import Program
 
 
 @pytest.fixture
@@ -117,26 +115,6 @@ def test_an_async_commit_enqueues_outside_the_event_loop(app, later, monkeypatch
     asyncio.run(request())
     assert len(threads) == 1
     assert threads != [threading.get_ident()]
-
-
-REQUEST = """
-import os
-from fastapi.testclient import TestClient
-from fastapi_sqlalchemy import web
-
-assert not os.path.exists("shop.db")
-with TestClient(web) as client:
-    assert client.post("/orders", json={"email": "ada@example.org"}).status_code == 201
-"""
-
-
-@pytest.mark.process
-def test_fastapi_example_enqueues_and_runs_its_job(tmp_path):
-    require("fastapi", "sqlalchemy", "aiosqlite")
-    example = Path(__file__).parents[2] / "examples/fastapi_sqlalchemy.py"
-    program = Program(tmp_path, {example.name: example.read_text()})
-    program.run("-c", REQUEST)
-    assert program.burst("-c", "10", app="fastapi_sqlalchemy:app").stdout == "receipt to ada@example.org\n"
 
 
 def test_a_commit_after_the_batch_has_closed_warns(app, later, session):

@@ -1,0 +1,56 @@
+from datetime import timedelta
+from io import BytesIO
+
+import openpyxl
+import pytest
+from django.core.files.uploadedfile import SimpleUploadedFile
+from django.utils import timezone
+
+from stock.models import Upload
+from stock.tasks import NOT_READ
+
+# Jobs wait for a commit, and without transaction=True a test never commits.
+pytestmark = pytest.mark.django_db(transaction=True)
+
+PRODUCTS = b"SKU,Name,Quantity\nA-100,Anvil,12\nA-200,Rocket skates,many\n"
+
+
+def upload(client, name, content):
+    """Return the URL of the upload's page."""
+    return client.post("/", {"file": SimpleUploadedFile(name, content), "token": "form-1"}).url
+
+
+def stock_of(customer):
+    return dict(customer.product_set.values_list("sku", "quantity"))
+
+
+def test_customer_corrects_a_failed_row(client, customer, batchq_jobs):
+    page = upload(client, "products.csv", PRODUCTS)
+    batchq_jobs.run_pending()
+    assert stock_of(customer) == {"A-100": 12}
+    assert b"1 saved, 1 failed" in client.get(page).content
+
+    workbook = openpyxl.load_workbook(BytesIO(client.get(f"{page}/failed.xlsx").getvalue()))
+    [cell] = [cell for cell in workbook.active[2] if cell.value == "many"]
+    cell.value = 7
+    corrected = BytesIO()
+    workbook.save(corrected)
+    upload(client, "failed.xlsx", corrected.getvalue())
+    batchq_jobs.run_pending()
+    assert stock_of(customer) == {"A-100": 12, "A-200": 7}
+
+
+def test_double_click_makes_one_upload(client, customer, batchq_jobs):
+    assert upload(client, "products.csv", PRODUCTS) == upload(client, "products.csv", PRODUCTS)
+    batchq_jobs.run_pending()
+    assert stock_of(customer) == {"A-100": 12}
+
+
+@pytest.mark.batchq(schedules=True)
+def test_abandoned_upload_is_ended(customer, batchq_jobs):
+    abandoned = Upload.objects.create(customer=customer, file=SimpleUploadedFile("products.csv", PRODUCTS))
+    Upload.objects.update(created_at=timezone.now() - timedelta(days=2))
+    batchq_jobs.run_for("1h")
+    abandoned.refresh_from_db()
+    assert abandoned.messages == [NOT_READ]
+    assert not abandoned.file
