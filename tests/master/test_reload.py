@@ -74,6 +74,7 @@ def reload(rig: Rig, pool: Pool, times: int = 1) -> None:
 
 
 @pytest.mark.smoke
+@pytest.mark.usefixtures("both_launchers")
 def test_reload_runs_new_code_and_leaves_running_jobs_alone(rig: Rig) -> None:
     write(rig, "1")
     job = rig.enqueue("gated")
@@ -103,6 +104,7 @@ def test_reload_runs_new_code_and_leaves_running_jobs_alone(rig: Rig) -> None:
 
 
 @on_spool
+@pytest.mark.usefixtures("both_launchers")
 def test_reload_of_an_app_that_fails_to_import_keeps_the_old_workers(rig: Rig) -> None:
     write(rig, "1")
     pool = rig.start(n=2)
@@ -137,6 +139,7 @@ def test_reload_that_changes_the_store_is_refused(redis_rig: Rig) -> None:
 
 
 @on_spool
+@pytest.mark.usefixtures("both_launchers")
 def test_second_reload_during_a_reload_is_remembered(rig: Rig) -> None:
     write(rig, "1")
     pool = rig.start(n=2)
@@ -160,6 +163,7 @@ def test_second_reload_during_a_reload_is_remembered(rig: Rig) -> None:
 
 
 @on_spool
+@pytest.mark.usefixtures("both_launchers")
 def test_reload_keeps_the_pool_size_quiet_mode_and_running_time_limits(rig: Rig) -> None:
     write(rig, "1")
     pool = rig.start("--grace", "1s", n=1)
@@ -184,6 +188,7 @@ def test_reload_keeps_the_pool_size_quiet_mode_and_running_time_limits(rig: Rig)
 @pytest.mark.slow_variants("reloading|took_over")
 @on_spool
 @pytest.mark.parametrize("phase", ["reloading", "importing", "took_over"])
+@pytest.mark.usefixtures("both_launchers")
 def test_stop_during_a_reload_is_not_lost(rig: Rig, phase: str) -> None:
     """SIGTERM arrives before the exec, while the new master imports the app, or after it has taken over."""
     write(rig, "1")
@@ -253,6 +258,7 @@ def test_reloads_under_load_run_each_job_once_and_keep_capacity(rig: Rig, reload
 
 
 @on_redis
+@pytest.mark.usefixtures("both_launchers")
 def test_reloads_do_not_leak_descriptors(rig: Rig) -> None:
     if not os.path.isdir("/proc/self/fd"):
         pytest.skip("no /proc on this system")
@@ -273,6 +279,7 @@ def test_reloads_do_not_leak_descriptors(rig: Rig) -> None:
 
 
 @on_spool
+@pytest.mark.usefixtures("both_launchers")
 def test_old_workers_keep_running_if_new_ones_cannot_start(rig: Rig) -> None:
     write(rig, "1")
     pool = rig.start(n=2)

@@ -108,7 +108,8 @@ def test_close_restores_the_previous_handlers() -> None:
 #: Re-executes itself while one of its threads keeps receiving signals.
 RELOADED = """
 import mmap, os, signal, sys, threading, time
-from batchq.master.reload import Handover, origin
+from batchq.master.origin import origin
+from batchq.master.reload import Handover
 from batchq.master.signals import Signals
 
 began, handover = origin(), Handover.take()

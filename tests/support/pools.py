@@ -31,6 +31,13 @@ def rig(
         yield made
 
 
+@pytest.fixture(params=["batchq", pytest.param("manage.py", marks=pytest.mark.slow)])
+def both_launchers(request: pytest.FixtureRequest, rig: Rig) -> None:
+    """Runs a test again with `manage.py batchq start`, which loads the app before the command starts."""
+    if request.param == "manage.py":
+        rig.use_django("import logging\nlogging.getLogger('shop').addHandler(logging.StreamHandler())")
+
+
 @pytest.fixture(params=flavours())
 def redis_rig(
     request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers, starts_processes: None

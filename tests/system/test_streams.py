@@ -22,7 +22,9 @@ from tests.support.rig import Pool, Rig
 from tests.support.waiting import DEADLINE_S
 
 APP = """
-print("imported")
+# manage.py imports this module before batchq can replace the streams.
+if sys.argv[0] != "manage.py":
+    print("imported")
 
 
 @app.job(backoff=fixed(0.05))
@@ -102,6 +104,7 @@ def test_descriptors_of_closed_streams_are_not_reused_for_other_files(rig: Rig, 
 
 
 @on_spool
+@pytest.mark.usefixtures("both_launchers")
 def test_pool_works_after_the_log_reader_exits(rig: Rig) -> None:
     pipe = rig.folder / "log.pipe"
     os.mkfifo(pipe)
@@ -114,6 +117,7 @@ def test_pool_works_after_the_log_reader_exits(rig: Rig) -> None:
 
 @on_spool
 @needs_dev_full
+@pytest.mark.usefixtures("both_launchers")
 def test_pool_works_when_the_log_is_on_a_full_disk(rig: Rig) -> None:
     exercise_pool(rig, start(rig, ">/dev/full 2>&1"))
 
