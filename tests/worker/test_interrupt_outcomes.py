@@ -11,8 +11,8 @@ pytestmark = pytest.mark.process
 
 AFTER_STOP = {
     "passes": "returned",
-    "replaces": "returned with the traceback",
-    "wraps": "returned with the traceback",
+    "replaces": "returned with the traceback, logged",
+    "wraps": "returned with the traceback, logged",
     "swallows": "completed",
     "dead": "dead",
     "dead_on": "dead",
@@ -50,6 +50,7 @@ def test_one_case_of_each_rule():
     check(
         [
             ("plain", "shutdown", "replaces"),
+            ("plain", "shutdown", "passes"),
             ("plain", "shutdown", "retry"),
             ("task", "shutdown", "wraps"),
             ("batch", "shutdown", "replaces"),
@@ -63,6 +64,11 @@ def test_one_case_of_each_rule():
 
 def test_job_that_returns_to_its_queue_does_not_begin_its_undo():
     assert outcomes_of([("around_step", "shutdown", "replaces")]) == ["returned"]
+
+
+def test_failed_cleanup_is_logged_if_a_stop_ends_the_attempt_between_steps():
+    cases = [("between_steps", "checkpoint", reaction) for reaction in ("replaces", "passes")]
+    assert outcomes_of(cases) == ["returned, logged", "returned"]
 
 
 @pytest.mark.slow
