@@ -35,7 +35,7 @@ def plural(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def span(ms: float, *, tenths: bool = False) -> str:
+def span(ms: float, *, tenths: bool = False, separator: str = "") -> str:
     """Format a duration with at most two units: 850ms, 12s, 5m10s, 4d2h. `tenths` gives 1.2s below ten seconds."""
     ms = max(0, int(ms))
     if ms < 1000:
@@ -46,7 +46,7 @@ def span(ms: float, *, tenths: bool = False) -> str:
     for unit, size, lower, part in (("d", 86400, "h", 3600), ("h", 3600, "m", 60), ("m", 60, "s", 1)):
         if seconds >= size:
             rest = seconds % size // part
-            return f"{seconds // size}{unit}" + (f"{rest}{lower}" if rest else "")
+            return f"{seconds // size}{unit}" + (f"{separator}{rest}{lower}" if rest else "")
     return f"{seconds}s"
 
 

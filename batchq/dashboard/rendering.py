@@ -20,7 +20,7 @@ from batchq.core.gates import describe_failures
 from batchq.core.json import orjson
 from batchq.core.run import Run
 from batchq.core.status import STATUSES, describe_status, is_celery_task, status_of
-from batchq.core.text import escape_controls, plural, utf8
+from batchq.core.text import escape_controls, plural, span, utf8
 from batchq.dashboard.charts import line_chart
 from batchq.features.history.handlers import is_beyond_buckets
 from batchq.job import Job
@@ -132,21 +132,18 @@ def duration(ms: float | None) -> str:
         return "\N{EN DASH}"
     if ms < 1000:
         return f"{number(round(max(0, ms), 2))}ms"
-    seconds = int(ms / 1000)
-    for unit, size, lower, part in (("d", 86400, "h", 3600), ("h", 3600, "m", 60), ("m", 60, "s", 1)):
-        if seconds >= size:
-            rest = seconds % size // part
-            return f"{seconds // size}{unit}" + (f" {rest}{lower}" if rest else "")
-    return f"{number(ms / 1000)}s"
+    if ms < 60_000:
+        return f"{number(ms / 1000)}s"
+    return span(ms, separator=" ")
 
 
 def relative(at_ms: int, now_ms: int) -> str:
     if abs(at_ms - now_ms) < 1000:
         return "now"
-    span = duration(abs(at_ms - now_ms) // 1000 * 1000)
+    text = duration(abs(at_ms - now_ms) // 1000 * 1000)
     if 120_000 <= abs(at_ms - now_ms) < 3_600_000:
-        span = span.split()[0]
-    return f"in {span}" if at_ms > now_ms else f"{span} ago"
+        text = text.split()[0]
+    return f"in {text}" if at_ms > now_ms else f"{text} ago"
 
 
 def timestamp(at_ms: int) -> str:
