@@ -1,10 +1,11 @@
 """With enqueue_confirm, accepted work goes on while a replica is missing. In a cluster, only that work waits."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 from batchq import App, StoreError
+from batchq.core.clock import monotonic
 from batchq.core.steps import NewSignal, NewSteps
 from batchq.core.store import NotConfirmed
 from batchq.core.workflows import RecordVersion
@@ -14,6 +15,7 @@ from batchq.master.tasks import Access
 from batchq.stores.redis import accepted
 from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.transport import sentinel
+from batchq.stores.redis.transport.url import parse
 from tests.support.logs import reasons
 from tests.support.outages import complete_all
 from tests.support.proxy import Proxy
@@ -23,7 +25,7 @@ from tests.support.snippets import override
 from tests.support.spools import a_job
 from tests.support.timeouts import retry_once
 from tests.support.topology import Watched
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
@@ -369,3 +371,14 @@ def test_other_setups_confirm_no_record(lone_node, redis_server, app_on, without
     complete_one(app)
     assert kept_events(app) == 0
     assert "workflow/confirm" not in app.store._redis._scripts
+
+
+def test_replicas_are_counted_if_the_acl_allows_either_name_of_the_command(flavour, starts_processes, request):
+    servers = Watched(flavour)
+    request.addfinalizer(servers.stop)
+    watcher = servers.sentinels[0]
+    url = parse(f"redis+sentinel://127.0.0.1:{watcher.port}/main/0?sentinel_username=app&sentinel_password=secret")
+    with closing(sentinel.SentinelConnector(url, socket_timeout_s=DEADLINE_S)) as connector:
+        for name in ("replicas", "slaves", "replicas"):
+            watcher.client.execute_command("ACL", "SETUSER", "app", "on", ">secret", "-@all", f"+sentinel|{name}")
+            assert connector.replicas(monotonic() + DEADLINE_S).live == 1

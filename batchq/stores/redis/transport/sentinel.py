@@ -28,6 +28,9 @@ _SILENT_MS = 3000
 # Sentinel.discover_master reads SENTINEL MASTERS, which names the old primary until the failover has reconfigured all
 # replicas. This command names the new one as soon as it is promoted. Its wrapper raises TypeError in redis-py 6.4.
 _PRIMARY = "SENTINEL GET-MASTER-ADDR-BY-NAME"
+# These are two names of one command, but an ACL allows each separately.
+_REPLICAS = "SENTINEL REPLICAS"
+_SLAVES = "SENTINEL SLAVES"
 
 
 class Replicas(NamedTuple):
@@ -49,6 +52,7 @@ class SentinelConnector(Connector):
         self._poll_at = 0.0
         self._failed_polls = 0
         self._replicas: Replicas | None = None
+        self._replicas_command = _REPLICAS
         #: Idle clients by sentinel. A thread removes the one it uses, so no lock is needed.
         self._clients: PerProcess[dict[Address, Any]] = PerProcess(dict, _disconnect)
 
@@ -83,7 +87,7 @@ class SentinelConnector(Connector):
         """Count the replicas. Return None if no sentinel answers."""
         for sentinel, until in self._candidates(self.url.addresses, deadline):
             try:
-                live = [one for one in self._query(sentinel, until, "SENTINEL SLAVES") if not one["is_sdown"]]
+                live = [one for one in self._list_replicas(sentinel, until) if not one["is_sdown"]]
             except (redis.RedisError, OSError):
                 self.note_failure(sentinel)
                 continue
@@ -97,6 +101,17 @@ class SentinelConnector(Connector):
 
     def close(self) -> None:
         _disconnect(self._clients.get())
+
+    def _list_replicas(self, sentinel: Address, deadline: float) -> Any:
+        """If the sentinel refuses one name of the command, use the other from now on."""
+        command = self._replicas_command
+        try:
+            return self._query(sentinel, deadline, command)
+        except redis.ResponseError:
+            other = _SLAVES if command == _REPLICAS else _REPLICAS
+        replicas = self._query(sentinel, deadline, other)
+        self._replicas_command = other
+        return replicas
 
     def _discover(self, deadline: float) -> tuple[Address, Address]:
         """Return the first sentinel that names a primary, and that primary. Raises AttemptFailed."""
@@ -127,6 +142,8 @@ class SentinelConnector(Connector):
         clients = self._clients.get()
         idle = clients.pop(sentinel, None)
         client = idle or self._client(sentinel, self.url.sentinel_options, deadline)
+        # redis-py parses the reply only under the older name.
+        client.set_response_callback(_REPLICAS, client.response_callbacks[_SLAVES])
         client.connection.deadline = deadline
         try:
             answer = client.execute_command(command, self.url.service)
