@@ -34,6 +34,12 @@ _LAST = "max({})".format(
     )
 )
 _FIRST = f"coalesce((SELECT min({_PLACE}) FROM job WHERE job.queue=tally.queue AND {_PLACE}>{RESUMED_BOUNDARY}),0)"
+#: Like `size_in_batch`: a pack counts as its rows, whose number ends its id.
+_ID_SUFFIX = "substr(id,length(batch)+1)"
+_SIZE_IN_BATCH = (
+    "CASE WHEN batch GLOB 'import-*' AND id GLOB batch||'.pack[0-9]*-[0-9]*rows' "
+    f"THEN CAST(substr({_ID_SUFFIX},instr({_ID_SUFFIX},'-')+1) AS INTEGER) ELSE 1 END"
+)
 _NO_JOB = "FROM {0} WHERE NOT EXISTS(SELECT 1 FROM job WHERE job.seq={0}.seq AND job.queue={0}.queue)"
 _NO_TURN = (
     "FROM group_member m WHERE place IS NOT NULL "
@@ -159,7 +165,7 @@ FAULTS: Final = (
     Fault(
         "{n} batches whose pending count does not match their jobs (`batchq batches` shows them; close them manually)",
         full_scan(
-            "SELECT count(*) FROM batch LEFT JOIN (SELECT queue AS q,batch AS b,count(*) AS n FROM job "
+            f"SELECT count(*) FROM batch LEFT JOIN (SELECT queue AS q,batch AS b,sum({_SIZE_IN_BATCH}) AS n FROM job "
             f"WHERE batch IS NOT NULL AND state<{DEAD} GROUP BY queue,batch) ON q=queue AND b=id "
             "WHERE total-completed-dead-cancelled<>coalesce(n,0)"
         ),
