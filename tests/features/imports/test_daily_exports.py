@@ -12,6 +12,7 @@ from functools import partial
 from itertools import count
 from unittest.mock import patch
 
+import openpyxl
 import pytest
 
 from batchq import App
@@ -21,7 +22,7 @@ from batchq.features.imports.part import InputRun
 from batchq.features.imports.reports.queries import find_import
 from batchq.features.imports.reports.tables import failed_table
 from batchq.job import Buried, Completed, Retried, pack_error
-from tests.features.imports.helpers import OPTIONS, lose_data, purge
+from tests.features.imports.helpers import OPTIONS, lose_data, purge, work
 from tests.support.seeds import ARE_SEEDS_ASKED, asked_seeds
 from tests.support.servers import flavours
 
@@ -172,7 +173,7 @@ def test_table_equals_the_last_export_after_cancels_purges_and_losses(place, see
     month = TroubledMonth(place, seed)
     with patch("batchq.features.imports.run.chunked", partial(chunked, max_items=3)):
         for _ in range(30):
-            month.day(["--only-changed", *(["--name", "stock"] if seed % 2 else [])])
+            month.day(["--only-changed", *(["--name", "data"] if seed % 2 else [])])
 
 
 class Customer(Month):
@@ -185,7 +186,7 @@ class Customer(Month):
     def import_anywhere(self, **options):
         app, host = self.random.choice(self.apps), self.random.choice("aab")
         print(self.owner, "host", host, "version", self.apps.index(app), options, self.file)
-        options |= {"name": "stock", "types": "handler", "state_dir": str(self.place.folder / host), **self.owner}
+        options |= {"name": "data", "types": "handler", "state_dir": str(self.place.folder / host), **self.owner}
         return app.import_file(self.place.folder / "in.csv", "load", **options)
 
     def day(self):
@@ -231,3 +232,33 @@ def test_each_owners_table_equals_its_export_on_any_host_and_version(spool, seed
         with patch("batchq.features.imports.run.chunked", partial(chunked, max_items=3)):
             for customer in customers * 15:
                 customer.day()
+
+
+def write_workbook(path, rows, has_notes):
+    book = openpyxl.Workbook()
+    book.active.title = "data"
+    for row in [rows[0].keys(), *map(dict.values, rows)]:
+        book.active.append(list(row))
+    book.create_sheet("notes").append(["The delivery is late."] * has_notes)
+    book.save(path)
+
+
+def write_json(path, rows, has_notes):
+    path.write_text(json.dumps({"data": rows, "notes": [{"text": "The delivery is late."}] * has_notes}))
+
+
+@pytest.mark.parametrize(
+    ("name", "write", "flag"), [("in.xlsx", write_workbook, "--sheet"), ("in.json", write_json, "--json-key")]
+)
+@pytest.mark.parametrize(("days_with_notes", "always_chooses"), [({1}, True), ({0, 2}, False)])
+def test_export_has_one_history_if_another_section_is_filled_on_some_days(
+    spool, name, write, flag, days_with_notes, always_chooses
+):
+    ran = []
+    for day, qty in enumerate([5, 0, 5, 5]):
+        has_notes = day in days_with_notes
+        write(spool.folder / name, [{"id": 1, "qty": qty}, {"id": 2, "qty": 7}, {"id": 3, "qty": day}], has_notes)
+        choice = (flag, "data") if has_notes or always_chooses else ()
+        spool.run("import", name, *OPTIONS, "--only-changed", *choice).ended(0)
+        ran.append(work(spool))
+    assert ran == [[1, 2, 3], [1, 3], [1, 3], [3]]
