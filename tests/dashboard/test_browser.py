@@ -283,3 +283,14 @@ def test_refresh_moves_no_button_from_under_the_pointer(app, page):
         assert not page.evaluate("Boolean(isHeld())")
         page.hover("tr[data-key$=day-5] button")
         assert page.evaluate("Boolean(isHeld())")
+
+
+def test_refresh_keeps_the_state_on_which_the_jobs_page_opened(app, page):
+    with app.testing() as jobs, mounted(app, page):
+        dead = app.die.enqueue("no")
+        jobs.run_pending()
+        page.goto(f"{page.url}jobs")
+        app.echo.enqueue()
+        page.evaluate("refresh()")
+        page.get_by_text("Pending 1").wait_for()
+        assert dead.id in page.inner_text("tbody")

@@ -201,7 +201,7 @@ def test_import_shows_its_failed_rows_and_can_be_cancelled(app, jobs, client, in
     assert (found["completed"], found["rejected"], found["dead"]) == (1, 1, 1)
     assert re.search(r"invoices.csv finished .* import with 1 rejected row 1 / 3 ", client.text("/batches"))
     assert re.search(
-        r"2 failed rows .* 3 Dead: no such customer -2 · =SUM\(A1\) 4 ", client.text(f"/imports?id={found['id']}")
+        r"2 failed rows .* 3 Dead: no such customer -2 =SUM\(A1\) 4 ", client.text(f"/imports?id={found['id']}")
     )
     download = client.get(f"/failed-rows.csv?id={found['id']}")
     assert (len(download.text.splitlines()), "'=SUM(A1)" in download.text) == (3, True)
@@ -265,3 +265,32 @@ def test_failing_schedules_are_found_behind_healthy_ones(app, client, jobs, monk
 def test_queue_metrics_are_served(app, client):
     app.echo.enqueue()
     assert re.search(r'queue="default",state="pending"} 1', client.get("/metrics").text)
+
+
+def test_failed_rows_have_a_cell_for_each_column_and_mark_the_faulty_one(app, jobs, client, tmp_path):
+    file = tmp_path / "stock.csv"
+    file.write_text("#<i>,qty,note\na,1,x\n<b>,,y\nc,3\nd,4,z,more\n" + "e,5,x\n" * 20)
+    imported = app.import_file(file, app.job(name="save")(lambda **row: None), types="qty:int", skip_lines=0)
+    section = client.html(f"/imports?id={imported.id}").partition('data-key="failed"')[2]
+    header, *rows = section.split("<tr>")[1:]
+    assert re.findall(r"<th [^>]*>(.*?)</th>", header)[1:] == ["#&lt;i&gt;", "qty", "note", "Extra cells"]
+    cells = [re.findall(r"<code>(.*?)</code>", row) for row in rows]
+    assert cells == [["&lt;b&gt;", "", "y"], ["c", "3", ""], ["d", "4", "z", "more"]]
+    assert [re.findall(r'data-label="([^"]*)"><mark', row) for row in rows] == [["qty"], [], []]
+
+
+def test_jobs_page_opens_on_a_state_with_jobs_unless_a_link_or_a_program_asks(app, jobs, client):
+    assert "No pending jobs" in client.text("/jobs")
+    dead = app.die.enqueue("no")
+    jobs.run_pending()
+    assert dead.id in client.text("/jobs")
+    assert "No pending jobs" in client.text("/jobs?state=pending")
+    assert client.get("/jobs.json").json()["rows"] == []
+
+
+def test_attempts_show_the_maximum_of_the_job_or_its_handler(app, jobs, client):
+    refs = [app.fail.enqueue("no"), app.fail.options(max_attempts=18).enqueue("no"), app.die.enqueue("no")]
+    jobs.run_pending()
+    for ref, shown in zip(refs, ["1 of 2", "1 of 18", "1"], strict=True):
+        assert f"<dt>Attempts</dt><dd>{shown}</dd>" in client.html(f"/job?id={ref.id}")
+        assert f'"Attempts">{shown}</td>' in client.html(f"/jobs?state=all&search={ref.id}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import chain, islice, repeat
+from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
@@ -13,8 +14,8 @@ from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
 from batchq.dashboard.rendering import mask_passwords
 from batchq.features.history import queries as runs
-from batchq.features.imports.reports.queries import ImportStats, find_import, list_imports, read_import
-from batchq.features.imports.reports.tables import csv_line, failed_table, from_cell, to_cell
+from batchq.features.imports.reports.queries import ImportRecord, ImportStats, find_import, list_imports, read_import
+from batchq.features.imports.reports.tables import FAILED_COLUMNS, csv_line, failed_table, faults, from_cell, to_cell
 from batchq.features.workflows.queries import (
     WorkflowStats,
     blocked_after_running,
@@ -28,6 +29,16 @@ from batchq.features.workflows.queries import (
 MAX_DOWNLOAD = 64 << 20
 #: How many of a workflow's newest runs are read for the durations of its steps.
 MAX_STEP_RUNS = 5000
+#: How many of a file's columns the page of an import shows.
+MAX_COLUMNS = 100
+
+
+class ShownCells(NamedTuple):
+    """The cells of a failed row: one for each column, then those that it has too many."""
+
+    cells: list[str]
+    extra: list[str]
+    at_fault: set[int]
 
 
 def batches(context: Context) -> Values:
@@ -60,7 +71,23 @@ def imports(context: Context) -> Values:
         return values | {"header": table.header, "rows": [_masked(table.header, row) for row in values["rows"]]}
 
     failed = context.cached(("import", one.id, one.failed, context.number("skip")), read)
-    return {"rows": [one], "failed": failed, "can_download": can_download, "next_page": failed["next_page"]}
+    return {
+        "rows": [one],
+        "failed": failed,
+        "can_download": can_download,
+        "next_page": failed["next_page"],
+        "_cells": [_shown_cells(one.record, row) for row in failed["rows"]],
+        "_max_columns": MAX_COLUMNS,
+    }
+
+
+def _shown_cells(record: ImportRecord, row: list[str]) -> ShownCells:
+    """The row must be redacted already, so that a mark reveals nothing."""
+    cells = row[len(FAILED_COLUMNS) :]
+    width = len(record.columns)
+    padded = cells[:width] + [""] * (width - len(cells))
+    at_fault = faults(record, row[1], cells) if cells else set()
+    return ShownCells(padded[:MAX_COLUMNS], cells[width:], at_fault)
 
 
 def _masked(header: list[str], row: list[str]) -> list[str]:
