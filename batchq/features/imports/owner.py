@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from batchq.core.json import orjson
 from batchq.core.packs import FILE_KEY, LINE_KEY
-from batchq.core.payload import pack
+from batchq.core.payload import pack, plain_message
 from batchq.core.policy import check_label
 from batchq.errors import ConfigError
 
@@ -29,7 +29,7 @@ class Owner(NamedTuple):
             packed = pack(dict(metadata or {}), "metadata")
             name = "" if group is None or callable(group) else check_label(group, "group")
         except (TypeError, ValueError) as error:
-            raise ConfigError(str(error)) from None
+            raise ConfigError(plain_message(error)) from None
         if len(packed) > MAX_METADATA_BYTES:
             raise ConfigError(f"metadata: {len(packed)} bytes exceed the limit of {MAX_METADATA_BYTES}. Pass an id.")
         if metadata and (FILE_KEY in metadata or LINE_KEY in metadata):

@@ -183,7 +183,12 @@ def test_an_invalid_signal_raises(app, harness, receive):
     with pytest.raises(SignalRefused, match="not in any queue"):
         app.ref("unknown").signal("go")
     ref = receive.enqueue(None)
-    for name, value, key in [("", 1, None), ("go", date.max, None), ("go", "x" * MAX_SIGNAL_BYTES, None), ("go", 1, 7)]:
+    for name, value, key in [
+        ("", 1, None),
+        ("go", date.max, None),
+        ("go", "x" * MAX_SIGNAL_BYTES, None),
+        ("go", 1, True),
+    ]:
         with pytest.raises(ConfigError):
             ref.signal(name, value, idempotency_key=key)
     assert not ref.get().has_steps
