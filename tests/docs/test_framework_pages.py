@@ -180,3 +180,23 @@ def test_celery_project_writes_the_same_report_as_its_conversion(tmp_path):
     files = {"celery_tasks.py": example("migrating.md", "celery_tasks.py"), "north.txt": "40", "south.txt": "2"}
     run_python(tmp_path, files, "-c", CELERY_RUN)
     assert (tmp_path / "report.txt").read_text() == "Sales: 42\n"
+
+
+LIFESPAN_JOB = """
+from fastapi.testclient import TestClient
+
+@app.job(result=True)
+def double(number):
+    return 2 * number
+
+with TestClient(web):
+    print(double.enqueue(21).result(timeout=60))
+"""
+
+
+@pytest.mark.slow
+def test_pool_in_fastapis_lifespan_runs_jobs(tmp_path):
+    require("fastapi")
+    examples = [example("fastapi.md", title) for title in ("shop.py", "main.py")]
+    files = {"shop.py": "".join(["from contextlib import asynccontextmanager\n", *examples, LIFESPAN_JOB])}
+    assert run_python(tmp_path, files, "shop.py").stdout == "42\n"
