@@ -102,11 +102,11 @@ def mismatch_of(snapshot: Snapshot, runner: Runner, call: Callable[[Prepared], O
         return ""
     position = ordered[-1]
     row = as_durable(orjson.dumps(snapshot.row)) or b""
-    outcome = runner.prepare(Claim(snapshot.queue, snapshot.id, 2, row, forgiven=1))
+    outcome = runner.preparer.prepare(Claim(snapshot.queue, snapshot.id, 2, row, forgiven=1))
     if isinstance(job := outcome, Prepared):
         tracker = AttemptTracker(Checkpoints(cast("Store", snapshot), lambda: "replay", lambda: False), job)
         tracker._steps = _CheckedSteps(job, tracker)
-        runner.tracker_of = lambda _: tracker
+        runner.bind("replay", lambda _: tracker)
         tracker.close(outcome := call(job))
         if isinstance(ended := job.scratch.ended, Yielded) and not isinstance(ended, StepsMismatch):
             return ""

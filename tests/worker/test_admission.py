@@ -86,7 +86,7 @@ def test_system_exit_in_a_backoff_policy_still_retries_the_job() -> None:
     app = App("memory:")
     app.job(name="call", backoff=raise_system_exit)(lambda: 1 / 0)
     runner = Runner(app.registry, Settings())
-    ended = runner.call(runner.prepare(Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))))
+    ended = runner.call(runner.preparer.prepare(Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))))
     assert isinstance(ended, Retried)
     assert b"ZeroDivisionError" in ended.error
 

@@ -48,7 +48,7 @@ def test_job_of_a_renamed_handler_runs_once_the_handler_has_its_old_name(app, ca
 
 def test_uncounted_claims_are_not_parkings(app):
     claim = Claim("default", "a", 51, stamp_row(pack_row("removed"), 1, None), forgiven=50)
-    outcome = Runner(app.registry, app.settings).prepare(claim)
+    outcome = Runner(app.registry, app.settings).preparer.prepare(claim)
     assert (type(outcome), outcome.delay_ms) == (Snoozed, 5000)
 
 

@@ -256,7 +256,10 @@ def test_debounced_call_that_is_superseded_before_it_starts_is_recorded():
         refresh.enqueue(2)
         harness.run_for(10)
         assert (
-            admit(app.store, "default", "slow", [Runner(app.registry, app.settings).prepare(claim)], pytest.fail) == []
+            admit(
+                app.store, "default", "slow", [Runner(app.registry, app.settings).preparer.prepare(claim)], pytest.fail
+            )
+            == []
         )
         [run] = app.runs(job_id=old.id, removals=True)
         assert (run.removal, run.args) == ("superseded by a newer debounced call", [1])

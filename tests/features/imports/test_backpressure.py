@@ -116,5 +116,5 @@ def test_job_with_a_timeout_does_not_wait_for_rows_behind_a_limit(spool):
     spool.store.enqueue("default", [NewJob(new_id(), pack_row("read"))])
     _, [claim] = claim_all(spool.store)
     runner = Runner(app.registry, app.settings)
-    runner.call(runner.prepare(claim))
+    runner.call(runner.preparer.prepare(claim))
     assert imports[0]["enqueued"] == 1000

@@ -141,7 +141,7 @@ class Pool(Part):
         session, enter = worker.session, partial(self._enter, worker, job)
         if job.pack is None:
             return session.runner.call(job, enter)
-        return session.packs.run(job, lambda batch: session.runner.call_batch(batch, enter))
+        return session.packs.run(job, lambda batch: session.runner.batches.call_batch(batch, enter))
 
     def _enter(self, worker, job):
         worker.child.slot.say(scoreboard.BUSY, worker.session.claimed)
