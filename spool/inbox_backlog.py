@@ -156,12 +156,13 @@ class Backlog:
                 if size > MAX_NAMES:
                     size -= self._drop_newest(listed)
         # A listing can miss a file that arrives meanwhile, yet include the same producer's next one. A second has both.
-        for name in self._new.scan() if listed else ():
-            yield
-            if (tag := self._tag(name)) is None or name in listed[tag]:
-                continue
-            if tag not in self._dropped or name < self._dropped[tag]:
-                self._missed[tag] = min(name, self._missed.get(tag, name))
+        if listed:
+            for name in self._new.scan():
+                yield
+                if (tag := self._tag(name)) is None or name in listed[tag]:
+                    continue
+                if tag not in self._dropped or name < self._dropped[tag]:
+                    self._missed[tag] = min(name, self._missed.get(tag, name))
         for tag, names in listed.items():
             self._heaps[tag] = list(names)
             heapify(self._heaps[tag])

@@ -17,10 +17,13 @@ def unused_blobs(store: Store, sizes: dict[str, int]) -> dict[str, int]:
     unused = dict(sizes)
     # A workflow moves a result between keys and queues, so a single pass could miss it.
     for _ in range(2):
-        for queue in store.queues() if unused else ():
+        if not unused:
+            break
+        for queue in store.queues():
             for payload in store.monitor().payloads(queue):
-                for name in NAME.findall(payload.decode("latin-1")) if b".blob" in payload else ():
-                    unused.pop(name, None)
+                if b".blob" in payload:
+                    for name in NAME.findall(payload.decode("latin-1")):
+                        unused.pop(name, None)
     return unused
 
 

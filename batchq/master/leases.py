@@ -158,7 +158,9 @@ class ExpiredLeases(Sliced):
             self._queues.remove(queue := min(self._queues))
             leases = attempt(partial(store.leases, queue), queue)
             yield
-            for worker, end in self._watch.expired(queue, leases, monotonic()) if leases else ():
+            if not leases:
+                continue
+            for worker, end in self._watch.expired(queue, leases, monotonic()):
                 attempt(partial(reap, store, queue, worker, LEASE_EXPIRED, self._policy, expected_ms=end), queue)
                 yield
 

@@ -152,8 +152,9 @@ def first_ended(
     with database.read() as db:
         counters = dict(zip(COUNTERS, db.execute(READ_QUEUE, (queue,)).fetchone() or (), strict=False))
         start = db.execute(_SORT_KEY, (queue, after, STATE[state])).fetchone() if after else (_LOWEST, _LOWEST)
-        for statement in _ENDED[state] if start else ():
-            rows += db.execute(statement, (queue, *start, limit - len(rows)))
+        if start:
+            for statement in _ENDED[state]:
+                rows += db.execute(statement, (queue, *start, limit - len(rows)))
     return [(job_id, _typed(at, int, 0)) for job_id, at in rows], counters.get(COUNTS[state], 0)
 
 

@@ -104,10 +104,11 @@ def has_timed_out(store: Store, job: Job, name: str) -> bool:
 def restart_entry(store: Store, job: Job, from_step: str) -> bytes:
     """Return the entry that discards a step and the later ones. Raises ConfigError for an unknown step."""
     steps = saved_steps(store, job).steps
-    for step in steps if job.state is State.DELAYED else ():
-        # This frees a job from a sleep or a wait, and keeps what its other tasks have done since.
-        if step.label == from_step and step.key.kind != "step" and (step.state == "waiting" or step is steps[-1]):
-            return pack_entry("restart", step="", only=[*step.key])
+    if job.state is State.DELAYED:
+        for step in steps:
+            # This frees a job from a sleep or a wait, and keeps what its other tasks have done since.
+            if step.label == from_step and step.key.kind != "step" and (step.state == "waiting" or step is steps[-1]):
+                return pack_entry("restart", step="", only=[*step.key])
     labels = [step.key.label for step in steps]
     if from_step not in labels:
         known = f"Its last steps are {', '.join(map(repr, labels[-10:]))}." if labels else "It has none."

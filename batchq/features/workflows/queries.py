@@ -97,7 +97,9 @@ class StepInfo:
 
 def find_workflow(store: Store, workflow_id: str, queue: str | None = None) -> WorkflowStats | None:
     """Return the workflow, or None. Without a queue, search all queues."""
-    for name in queues_of(store, queue) if ID.fullmatch(workflow_id) else ():
+    if not ID.fullmatch(workflow_id):
+        return None
+    for name in queues_of(store, queue):
         if (one := WorkflowRecord(store, name, workflow_id).header()) is not None:
             return WorkflowStats(
                 workflow_id, name, one.name, one.state, one.total, one.counts, one.created_ms, one.ended_ms
