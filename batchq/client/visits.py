@@ -10,6 +10,11 @@ from batchq.core.states import State
 from batchq.core.store import Store
 
 
+def newer_times(began_ms: int, now_ms: int) -> range:
+    """Return the times of jobs that are newer than a scan. A future time only means that the clock was set back."""
+    return range(began_ms + 1, now_ms + 1)
+
+
 class _IdSet:
     """A set of job ids, in about a quarter of the memory of a `set`. A listing may examine millions."""
 
@@ -57,8 +62,7 @@ class Visits:
             return [one for one in page if one.id in self._initial_ids]
         if self._began_ms is None or all(one.enqueued_ms <= self._began_ms for one in page):
             return page
-        # A time in the future means that the clock was set back, and not that the job is new.
-        later_ms = range(self._began_ms + 1, self._now_ms() + 1)
+        later_ms = newer_times(self._began_ms, self._now_ms())
         return [one for one in page if one.enqueued_ms not in later_ms]
 
     def _now_ms(self) -> int:

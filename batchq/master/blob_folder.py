@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
-import threading
 
-from batchq.core.clock import monotonic
+from batchq.master.file_check import FileCheck
 
 #: A check that takes longer counts as a failure.
 TIMEOUT_S = 10.0
@@ -23,21 +22,14 @@ def _is_full(folder: str) -> bool:
 
 
 class BlobFolderCheck:
-    """Uses a thread, because a network mount that hangs must not keep the master from renewing leases."""
-
     def __init__(self, folder: str) -> None:
         self._folder = folder
         self._problem = ""
-        self._started_at: float | None = None
+        self._file_check = FileCheck("batchq-blobs", self._check)
 
     def problem(self) -> str:
         """Start a check, and return the result of the latest one. It is empty if the folder is usable."""
-        if (started_at := self._started_at) is None:
-            self._started_at = monotonic()
-            thread = threading.Thread(target=self._check, name="batchq-blobs", daemon=True)
-            thread.start()
-            thread.join(0.05)
-        elif monotonic() - started_at > TIMEOUT_S:
+        if self._file_check.start() > TIMEOUT_S:
             return f"{self._folder} does not respond"
         return self._problem
 
@@ -49,4 +41,3 @@ class BlobFolderCheck:
         else:
             is_usable = os.access(self._folder, os.R_OK | os.W_OK | os.X_OK)
             self._problem = "" if is_usable else f"{self._folder} is not readable and writable"
-        self._started_at = None

@@ -36,7 +36,7 @@ def warnings(monkeypatch):
     ],
 )
 def test_only_a_lasting_change_of_content_is_reported(tmp_path, monkeypatch, warnings, contents, is_reloading, count):
-    monkeypatch.setattr(old_code, "SLICE_S", DEADLINE_S)
+    monkeypatch.setattr("batchq.master.file_check.SLICE_S", DEADLINE_S)
     path = tmp_path / "tasks.py"
     watch = SourceWatch([SourceFile(str(path), 0, crc32(b"old"))], lambda: is_reloading)
     for content in contents:
