@@ -41,13 +41,6 @@ def outcome_of(transactions: Iterable[AppTransaction]) -> bool | None:
     return False if False in outcomes else None if None in outcomes else True
 
 
-def watch_edits() -> None:
-    """Call this before a step that may run beside others, so that `editors_of` knows of its edits."""
-    # Without this check, a step could import SQLAlchemy while another thread is still importing it.
-    if sqlalchemy_transactions.listen.cache_info().currsize:
-        sqlalchemy_transactions.listen_to_edits()
-
-
 def editors_of(changes: AppTransaction) -> set[object]:
     """Return the keys of the steps that have added or edited SQLAlchemy objects in a transaction."""
     if not isinstance(changes, sqlalchemy_transactions.Changes):
