@@ -32,9 +32,9 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--only", nargs="+", choices=systems.names(), metavar="SYSTEM", help="these (default: all)")
     parser.add_argument("--ask", nargs="+", choices=list(QUESTIONS), metavar="QUESTION", help="these (default: all)")
-    parser.add_argument("--rounds", type=int, default=3, metavar="N", help="runs of each; the median counts (3)")
+    parser.add_argument("--rounds", type=int, default=5, metavar="N", help="runs of each; the median counts (5)")
     parser.add_argument("--seconds", type=float, default=1.5, metavar="S", help="how long a producer sends (1.5)")
-    parser.add_argument("--jobs", type=int, default=60_000, dest="most", metavar="N", help="most jobs to drain (60000)")
+    parser.add_argument("--jobs", type=int, default=100_000, dest="most", metavar="N", help="jobs to drain (100000)")
     parser.add_argument("--append", action="store_true", help="add these runs to those already in the --json file")
     parser.add_argument("--json", type=Path, metavar="FILE", help="where the figures go, after each run")
     parser.add_argument("--report", type=Path, metavar="FILE", help="write its tables beside it, and the plot")
@@ -44,7 +44,7 @@ def parse() -> argparse.Namespace:
     args = parser.parse_args()
     if args.append and not (args.json and args.json.exists()):
         parser.error("--append needs an existing --json file")
-    args.samples, args.failing, args.heavy, args.settle = 150, 2_000, 200, 4.0
+    args.samples, args.failing, args.heavy, args.settle = 150, 20_000, 200, 4.0
     if args.smoke:
         args.only, args.rounds, args.seconds = args.only or list(OURS), 1, 0.2
         args.most, args.samples, args.failing, args.heavy, args.settle = 500, 10, 50, 6, 1.0
@@ -60,7 +60,7 @@ def install(args: argparse.Namespace) -> tuple[dict[str, list[str]], dict[str, A
         told[name] = about = {"title": system.title, "about": system.about, "note": system.note}
         about["asked"] = {one: system.configuration(one) for one in QUESTIONS if system.answers(one)}
         try:
-            children[name] = system.install()
+            children[name] = system.child(Path(sys.executable)) if args.smoke and name in OURS else system.install()
             with Trial(system, children[name], "one", server=args.server, folder=args.folder) as trial:
                 about["versions"] = trial.ask("versions")
         except (NotInstallable, Failed) as error:
@@ -102,17 +102,20 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     children, told = install(args)
     result = json.loads(args.json.read_text()) if args.append else {**machine(args), "systems": {}, "runs": {}}
     result["systems"] |= told
+    order = list(children)
     for number in range(args.rounds):
         for question in args.ask or QUESTIONS:
             if number and question in ONCE:
                 continue
-            for name, child in children.items():
+            for name in order:
                 system = systems.read(name)
                 if system.answers(question):
-                    found = measure(args, system, child, question)
+                    found = measure(args, system, children[name], question)
                     result["runs"].setdefault(name, {}).setdefault(question, []).append(found)
                     if args.json:
                         args.json.write_text(json.dumps(result, indent=1) + "\n")
+        # No system is always the first, or always follows the same one.
+        order.reverse()
     return result
 
 

@@ -97,8 +97,9 @@ def _fill(trial: Trial, args: argparse.Namespace, kind: str = "noop") -> Any:
 
 
 def _wait_for_jobs(trial: Trial, jobs: int, args: argparse.Namespace) -> None:
-    # Slow systems are timed on a part of their jobs.
-    trial.wait(lambda: trial.count() >= jobs, "all jobs ran", 2 * args.seconds + 1)
+    """The fastest systems run all their jobs, and the others are timed on a part."""
+    seconds = 60.0 if trial.system.answers("async") else 2 * args.seconds + 1
+    trial.wait(lambda: trial.count() >= jobs, "all jobs ran", seconds)
 
 
 def _rate(trial: Trial) -> float:

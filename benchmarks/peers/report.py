@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -60,10 +60,14 @@ QUIET_PCT = 30.0
 DISQUIET = f"Runs above {QUIET_PCT:.0f} % are discarded; a figure in parentheses had no quieter run"
 
 
-def median(result: dict[str, Any], system: str, figure: Figure) -> float | None:
-    """Of the quiet runs; of all where none was quiet (`is_sure` tells). None where there is no figure."""
+def values(result: dict[str, Any], system: str, figure: Figure) -> list[float]:
+    """Return the figure of each quiet run, or of all runs if none was quiet. See `is_sure`."""
     runs = [run for run in result["runs"].get(system, {}).get(figure.question, []) if figure.name in run]
-    found = [run[figure.name] for run in runs if is_quiet(run)] or [run[figure.name] for run in runs]
+    return [run[figure.name] for run in runs if is_quiet(run)] or [run[figure.name] for run in runs]
+
+
+def median(result: dict[str, Any], system: str, figure: Figure) -> float | None:
+    found = values(result, system, figure)
     return statistics.median(found) if found else None
 
 
@@ -114,6 +118,24 @@ def table(result: dict[str, Any]) -> str:
                 cells.append(f"**{text}**" if value is not None and value == best[figure.name] else text)
         lines.append(f"| {label(system)} | " + " | ".join(cells) + " |")
     return "\n".join(lines)
+
+
+def ranges(result: dict[str, Any]) -> str:
+    """Return a Markdown table with the lowest and highest value of each figure, and its number of runs."""
+    names = list(result["runs"])
+    lines = [f"| Range (runs) | {' | '.join(map(label, names))} |", "|---" * (len(names) + 1) + "|"]
+    per_cpu_second = [replace(size, head=f"{size.head}: jobs per CPU-second") for size in SIZES]
+    for figure in (*FIGURES, *per_cpu_second):
+        if column(result, figure):
+            cells = [_range(values(result, name, figure), figure.digits) for name in names]
+            lines.append(f"| {figure.head} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def _range(found: list[float], digits: int) -> str:
+    if not found:
+        return "-"
+    return f"{min(found):,.{digits}f} to {max(found):,.{digits}f} ({len(found)})"
 
 
 def ratios(result: dict[str, Any]) -> str:
@@ -196,7 +218,7 @@ def publish(result: dict[str, Any], path: Path) -> None:
     """Write the tables to `path`. Also write the plot, if the results have all its figures."""
     head = f"# batchq compared with other job queues\n\n{origin(result)}. {used_by_others(result)} {DISQUIET}.\n"
     note = "There are two workers, and Redis has no persistence. Unless stated, a job has about 100 bytes of JSON.\n"
-    parts = [head + note, table(result), ratios(result), by_size(result), details(result)]
+    parts = [head + note, table(result), ranges(result), ratios(result), by_size(result), details(result)]
     path.write_text("\n\n".join(part.rstrip() for part in parts if part) + "\n")
     panels = _panels(result)
     if all(panel.bars for panel in panels):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from payloads import PAYLOADS
 from peers import environments
 
 ADAPTERS = Path(__file__).resolve().parent / "adapters"
+CHECKOUT = ADAPTERS.parents[2]
 #: batchq first: the others are held against it.
 OURS = ("batchq", "batchq_spool", "batchq_spool_unsynced")
 #: What batchq's spools are held against, in their order.
@@ -56,13 +56,16 @@ class System:
         if self.is_node:
             environments.node(self.name, self.packages)
             return ["node", str(ADAPTERS / f"{self.name}.mjs")]
-        return self._child(environments.python(self.name, self.packages) if self.packages else Path(sys.executable))
+        if self.name in OURS:
+            # The libraries of a development environment, such as OpenTelemetry, would add work to each job.
+            return self.child(environments.python("batchq", ("--editable", str(CHECKOUT), "uvloop")))
+        return self.child(environments.python(self.name, self.packages))
 
     def install_to_deliver(self) -> list[str]:
         """The same, in an environment of its own that has an HTTP client as well."""
-        return self._child(environments.python(f"{self.name}-delivers", (*self.packages, *self.delivers)))
+        return self.child(environments.python(f"{self.name}-delivers", (*self.packages, *self.delivers)))
 
-    def _child(self, interpreter: Path) -> list[str]:
+    def child(self, interpreter: Path) -> list[str]:
         return [str(interpreter), "-m", "peers.child", self.name]
 
 

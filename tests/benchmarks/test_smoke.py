@@ -128,6 +128,12 @@ def test_comparison_reports_every_figure_for_batchq(tmp_path: Path) -> None:
     assert not [line for line in lines if "within" in line or "ended" in line], lines
 
 
+def test_comparison_publishes_the_range_of_its_quiet_runs():
+    runs = [{"drain_per_s": 3000}, {"drain_per_s": 1000}, {"drain_per_s": 5, "others_pct": 90}, {"error": "ended"}]
+    table = import_benchmark("peers.report").ranges({"runs": {"batchq": {"drain": runs}, "mayu": {}}})
+    assert table.splitlines()[2:] == ["| No-op jobs/s | 1,000 to 3,000 (2) | - |"]
+
+
 FLEET = """
 import json, os, sys, time
 

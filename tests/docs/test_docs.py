@@ -78,9 +78,7 @@ SETUPS = {
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
     "celery.md": Page(pools={"shop:app": "shop.py"}, after_jobs=("batchq dead",)),
     "workflows.md": Page(pools={"tasks:app": "tasks.py"}),
-    "import.md": Page(
-        pools={"app:app": "app.py"}, after_jobs=("batchq export",), edits={"batchq import failed.xlsx": correct_rows}
-    ),
+    "import.md": Page(pools={"app:app": "app.py"}, edits={"batchq import failed.xlsx": correct_rows}),
     "tutorial.md": Page(clicks=("Failures",)),
     "configuration.md": Page(files={"tasks.py": APP}),
     "metrics.md": Page(files={"tasks.py": APP}),
@@ -279,16 +277,19 @@ def test_only_the_expected_blocks_are_not_run() -> None:
     assert pages == {"README.md": 2, "tutorial.md": 1, "stores.md": 1}
 
 
-def test_readme_figures_match_the_benchmark_results() -> None:
-    def rows(path: Path) -> dict[str, list[str]]:
-        text = path.read_text("utf-8").lower().replace("**", "").replace(" ms |", " |")
-        return {name: rest.split(" | ") for name, rest in re.findall(r"^\| ([^|]+) \| (\d.*) \|$", text, re.M)}
+def table_with(heading: str, page: Path) -> dict[str, dict[str, str]]:
+    """Return the cells of a page's first table that has this heading, by row and column."""
+    text = page.read_text("utf-8").replace("**", "")
+    table = next(block for block in text.split("\n\n") if f"| {heading} |" in block)
+    head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
+    return {name.lower(): dict(zip(head[1:], cells, strict=True)) for name, *cells in rows}
 
-    peers = rows(ROOT / "benchmarks" / "results" / "peers.md")
-    shown = rows(ROOT / "README.md")
+
+def test_readme_figures_match_the_benchmark_results() -> None:
+    peers = table_with("No-op jobs/s", ROOT / "benchmarks" / "results" / "peers.md")
+    shown = table_with("No-op jobs/s", ROOT / "README.md")
     shown["batchq"], shown["batchq, spool"] = shown.pop("batchq on redis"), shown.pop("batchq on a spool")
-    columns = (0, 1, 8, 4, 5)
-    assert shown == {name: [peers[name][column] for column in columns] for name in shown}
+    assert shown == {name: {heading: peers[name][heading] for heading in row} for name, row in shown.items()}
 
 
 def test_entry_pages_link_to_existing_files() -> None:

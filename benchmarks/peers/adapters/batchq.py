@@ -9,7 +9,7 @@ PACKAGES = ()
 ALSO = ("batchq", "redis", "hiredis", "uvloop")
 ABOUT = {"default": "batchq start -n N", "concurrent": "batchq start -n N -c 1000"}
 BEST = {"async": "concurrent", "wait": "concurrent"}
-NOTE = "Runs in the benchmark's own environment. Retries use fixed(0)."
+NOTE = "Retries use fixed(0)."
 
 # Behind the constants, which are read without it.
 from batchq import App, fixed  # noqa: E402
