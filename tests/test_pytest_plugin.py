@@ -97,3 +97,29 @@ def test_session_fixtures_run_before_the_marker_imports_the_app(tmp_path):
     program = Program(tmp_path, files, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", BATCHQ_APP="tasks:app", DATABASE="real")
     assert "1 passed" in program.run("-m", "pytest", "-p", "batchq.pytest_plugin").stdout
     assert not (tmp_path / "spool").exists()
+
+
+SEEDS = """
+import pytest
+{first}
+
+@pytest.fixture(scope="session", params=[1, 2])
+def seeds():
+    from tasks import divide
+    divide.enqueue(1)
+
+@pytest.mark.batchq
+def test_seeds(seeds, batchq_jobs):
+    print("in memory:", len(batchq_jobs.run_pending()))
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("first", "in_memory", "warnings"), [("import tasks", 2, 0), pytest.param("", 1, 1, marks=pytest.mark.slow)]
+)
+def test_session_fixture_never_reaches_the_real_store_unnoticed(tmp_path, first, in_memory, warnings):
+    files = {"tasks.py": TASKS, "worker.py": "from tasks import app", "test_tasks.py": SEEDS.format(first=first)}
+    program = Program(tmp_path, files, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", BATCHQ_APP="worker:app")
+    output = program.run("-m", "pytest", "-s", "-p", "batchq.pytest_plugin").stdout
+    assert (output.count("in memory: 1"), output.count("real store was used")) == (in_memory, warnings)
