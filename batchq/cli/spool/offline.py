@@ -7,7 +7,7 @@ from batchq.core.text import plural
 from batchq.errors import BatchqError, StoreUnavailable
 from batchq.spool.inbox_format import address_of
 from batchq.stores.fallback.left_behind import OTHERS_REMEDY, OfflineJobs, offline_jobs
-from batchq.stores.fallback.offline import return_jobs
+from batchq.stores.fallback.offline import OfflineSpool, return_jobs
 from batchq.stores.redis.store import RedisStore
 
 
@@ -32,13 +32,23 @@ class OfflineForwarder:
                 self._warn(found, f"they are for another server, database or prefix; {OTHERS_REMEDY}")
 
     def check_empty(self) -> None:
-        """Raise StoreUnavailable if jobs remain that should have moved."""
+        """Raise StoreUnavailable if jobs remain that should have moved, and that no other process is handling."""
         for found in offline_jobs(self._path):
-            if found.jobs and self._is_ours(found):
+            if not (found.jobs and self._is_ours(found)):
+                continue
+            if not self._is_in_use(found):
                 raise StoreUnavailable(
-                    f"{found.describe()} that can't be forwarded now: Redis has not accepted them, a pool is running "
-                    "them, or the leases of a killed pool have not expired yet; try again"
+                    f"{found.describe()} that can't be forwarded now: Redis has not accepted them, or the leases of a "
+                    "killed pool have not expired yet; try again"
                 )
+            self._warn(found, "a pool or another forwarder is using it; if you stop that, run this command again")
+
+    def _is_in_use(self, found: OfflineJobs) -> bool:
+        try:
+            with OfflineSpool(self._path, self._store, (), (), found.address).locked() as has_lock:
+                return not has_lock
+        except OSError:
+            return False
 
     def _is_ours(self, found: OfflineJobs) -> bool:
         return self._everything or found.address == address_of(self._store.destination)
