@@ -128,3 +128,26 @@ def test_reason_has_no_statement_or_row_from_postgresql(app, tmp_path, postgres,
         postgres.execute(statement)
 
     assert reason_for(app, tmp_path, save).endswith(end)
+
+
+@pytest.mark.parametrize("copies", [True, False])
+def test_reason_from_a_trigger_has_no_statement_or_copied_row(app, tmp_path, postgres, copies):
+    import psycopg
+
+    postgres.execute(
+        "CREATE TABLE account (name text, hash text);"
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'too young'; END $$;"
+        "CREATE TRIGGER refuse BEFORE INSERT ON account FOR EACH ROW EXECUTE FUNCTION refuse()"
+    )
+
+    def save(name, age):
+        if copies:
+            url = postgres.url.replace("+psycopg", "")
+            with psycopg.connect(url) as connection, connection.cursor().copy("COPY account FROM STDIN") as copy:
+                copy.write_row((name, "secret"))
+        else:
+            postgres.execute("DO $$ BEGIN INSERT INTO account VALUES ('Ada', 'secret'); END $$")
+
+    reason = reason_for(app, tmp_path, save)
+    assert "too young" in reason
+    assert "secret" not in reason
