@@ -89,6 +89,7 @@ def test_attempt_below_one_counts_as_the_first(attempt: int) -> None:
 
 
 @given(curves(), ATTEMPTS, st.randoms(use_true_random=False))
+@pytest.mark.gate
 def test_delay_is_whole_never_negative_and_within_its_range(policy: Curve, attempt: int, rng: random.Random) -> None:
     low, high = policy.range_ms(attempt)
     delay = policy.delay_ms(attempt, None, rng)

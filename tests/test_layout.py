@@ -17,6 +17,7 @@ def imported_names(path):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
+@pytest.mark.gate
 def test_modules_have_no_import_cycles():
     """This includes cycles inside a layer, and imports that are only for types."""
     grimp = pytest.importorskip("grimp", reason="install the dev extra")

@@ -58,6 +58,7 @@ def test_json_event_is_one_object_whose_keys_cannot_override_the_level() -> None
 
 
 @given(st.text(alphabet=st.characters(exclude_categories=()), max_size=50))
+@pytest.mark.gate
 def test_any_value_is_logged_as_one_printable_line(text: str) -> None:
     shown = log.show(text)
     assert shown.isprintable()

@@ -199,6 +199,7 @@ def test_redis_is_a_problem_only_if_it_is_nearly_full_or_can_evict(tmp_path):
         server.stop()
 
 
+@pytest.mark.gate
 def test_doctor_names_the_jobs_that_alone_keep_a_circuit_open(app):
     @app.job(name="load", breaker=Breaker())
     def load(row):

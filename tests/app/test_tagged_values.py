@@ -271,6 +271,7 @@ def test_only_what_does_not_fit_goes_to_a_blob(app, harness, folder):
     assert len(os.listdir(folder)) == 1
 
 
+@pytest.mark.gate
 def test_large_text_keeps_the_policy_of_its_job(app, harness):
     work = echo(app).options(unique=True, expires=60)
     first = work.enqueue(TEXT)
@@ -278,6 +279,7 @@ def test_large_text_keeps_the_policy_of_its_job(app, harness):
     assert first.result() == TEXT
 
 
+@pytest.mark.gate
 def test_large_text_passes_through_steps_children_and_workflows(app, jobs):
     work = echo(app)
 

@@ -51,6 +51,7 @@ def test_event_is_dropped_while_its_server_is_down(tmp_path, caplog):
     assert caplog.text.count("events are dropped") == 1
 
 
+@pytest.mark.gate
 def test_revoking_many_tasks_takes_few_round_trips(site):
     results = [site.task("add").apply_async([1, 2], countdown=3600 if n % 2 else None) for n in range(500)]
     site.app.backend.mark_as_done(results[0].id, 3)

@@ -107,6 +107,7 @@ def new_broker(servers, tmp_path):
 
 
 @pytest.mark.parametrize("store", ["redis", "spool"])
+@pytest.mark.gate
 def test_messages_keep_their_order_priority_time_and_ids(new_broker, store):
     broker = new_broker(store, sep=":", priority_steps=list(range(10)))
     eta = datetime.now(UTC) + timedelta(days=1)
@@ -138,6 +139,7 @@ def test_only_served_queues_of_celery_are_read(new_broker, options):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
+@pytest.mark.gate
 def test_pools_that_are_killed_or_overtaken_store_each_message_once(new_broker, monkeypatch, seed):
     broker, rng = new_broker("spool" if seed else "redis"), random.Random(seed)
     monkeypatch.setattr(lists, "MAX_HELD", 7)

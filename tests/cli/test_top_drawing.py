@@ -111,6 +111,7 @@ def app(tmp_path: Path) -> Iterator[App]:
         yield app
 
 
+@pytest.mark.gate
 def test_queues_beyond_the_polling_budget_are_polled_in_turn(app: App) -> None:
     for number in range(40):
         app.store.enqueue(f"q{number}", [NewJob(new_id(), pack_row("j"))])

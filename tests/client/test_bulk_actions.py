@@ -151,6 +151,7 @@ def retention_behind_halted_sequences(store, clock, size):
     [cancel_behind_a_backlog, purge_sequences, run_delayed, requeue_a_sequence, retention_behind_halted_sequences],
 )
 @pytest.mark.parametrize("backend", ["memory", *flavours()], indirect=True)
+@pytest.mark.gate
 def test_cost_per_job_is_the_same_for_30_times_as_many(backend, monkeypatch, prepare):
     monkeypatch.setattr(maintenance, "DELETE_LIMIT", 20)
     monkeypatch.setattr("batchq.stores.redis.store.MAX_PENDING_SCAN", 25_000)

@@ -105,6 +105,7 @@ def test_map_of_a_handler_that_the_pool_lacks(app):
         list(elsewhere.map(range(3), timeout=1))
 
 
+@pytest.mark.gate
 def test_ordered_map_reports_a_retry_while_later_jobs_end(app, caplog):
     @app.job(backoff=[3600], rate="1/s")
     def invert(n):
@@ -123,6 +124,7 @@ def test_open_batch_is_named(app):
         batch.wait(1)
 
 
+@pytest.mark.gate
 def test_cause_is_computed_rarely_and_its_failure_does_not_hide_the_timeout(app, monkeypatch):
     calls = []
     monkeypatch.setattr(diagnosis, "explain_waits", lambda *args, **kwargs: calls.append(1) or 1 / 0)

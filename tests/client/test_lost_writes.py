@@ -56,6 +56,7 @@ def site(redis_server, prefix, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("options", [{}, {"ordered": False, "return_exceptions": True}])
 @pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.gate
 def test_map_raises_if_jobs_were_lost(site, options, is_async, monkeypatch):
     monkeypatch.setattr("batchq.features.batches.mapping.AHEAD_S", 0)
     seen = []
@@ -122,6 +123,7 @@ def test_batch_wait_raises_if_its_closing_was_lost(site):
     assert batch.wait().completed == 1
 
 
+@pytest.mark.gate
 def test_workflow_continues_from_any_saved_state_or_is_gone(site):
     for saved_at in range(4):
         site.save()

@@ -61,6 +61,7 @@ def test_chunk_is_sent_before_the_next_is_built(redis_server: Server, prefix: st
     app.close()
 
 
+@pytest.mark.gate
 def test_lost_reply_to_a_chunk_loses_and_duplicates_no_job(redis_server: Server, prefix: str) -> None:
     with Proxy(redis_server.port) as proxy:
         app = app_on(proxy.url, prefix)

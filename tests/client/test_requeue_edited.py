@@ -52,6 +52,7 @@ def test_edited_step_continues_its_workflow(app, divide, jobs):
     assert (last.result(timeout=0), flow.progress().state) == (2, "completed")
 
 
+@pytest.mark.gate
 def test_edited_job_gets_annotated_types_and_loses_its_checkpoint(app, jobs):
     seen = []
 

@@ -116,6 +116,7 @@ def test_rows_are_recorded_as_in_the_release(old_history, args, kwargs, options)
 
 
 @given(value=texts | st.fixed_dictionaries({"headers": st.dictionaries(keys, texts, max_size=3), "query": texts}))
+@pytest.mark.gate
 def test_dense_rows_are_kept_whole_and_masked_as_in_the_release(old_masking, value):
     args = [{f"field_number_{n}": n for n in range(60)}, value]
     row = orjson.dumps({"t": 1, "job": "work", "args": args, "metadata": {"private": 1}})

@@ -32,6 +32,7 @@ def invoice(app):
     return invoice
 
 
+@pytest.mark.gate
 def test_finished_job_is_found_by_an_argument_and_has_a_page(app, jobs, client, invoice, logs_arguments):
     ref = invoice.enqueue(4711, HTML)
     invoice.enqueue(-12)
@@ -192,6 +193,7 @@ def test_argument_filter_uses_the_handlers_and_counts_the_jobs_that_it_cannot_ex
     assert "1 job could not be examined" in prompt["detail"]
 
 
+@pytest.mark.gate
 def test_import_shows_its_failed_rows_and_can_be_cancelled(app, jobs, client, invoice, tmp_path):
     file = tmp_path / "invoices.csv"
     file.write_text("customer,code\n1,a\n-2,=SUM(A1)\n3,c,extra\n")

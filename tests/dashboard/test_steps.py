@@ -43,6 +43,7 @@ def test_page_shows_steps_signals_and_the_wait_as_text(app, client, jobs):
     assert "Until 2026-01-01 01:00:00 UTC" in client.text(start(jobs, app.order, timeout=3600)[1])
 
 
+@pytest.mark.gate
 def test_pages_name_count_and_select_the_jobs_that_sleep_or_wait(app, client, jobs, calls):
     calls.append("rested")
     (waiting, page), (other, _) = start(jobs, app.order), start(jobs, app.order, signal=HTML)

@@ -26,6 +26,7 @@ def generator():
     return importlib.import_module("docs.tools.reference")
 
 
+@pytest.mark.gate
 def test_generated_pages_are_current(generator):
     stale = [path.name for path, text in generator.pages().items() if path.read_text("utf-8") != text]
     assert not stale, "Run `make reference`, and commit the result."

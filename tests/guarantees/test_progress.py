@@ -46,6 +46,7 @@ def compare(load, engine):
 
 
 @pytest.mark.parametrize(("kind", "seed"), list(seeded_runs()))
+@pytest.mark.gate
 def test_allowed_jobs_start(engine, seed):
     compare(draw_workload(seed), engine)
 

@@ -305,6 +305,7 @@ def test_script_keeps_its_transaction_and_its_exit_functions(rig, postgres):
     assert run(rig, source) == (["[0, 0]", "[1, 1]", "exit"], "")
 
 
+@pytest.mark.gate
 def test_open_sqlite_transaction_is_refused(tmp_path):
     require("sqlalchemy")
     from sqlalchemy import create_engine, text

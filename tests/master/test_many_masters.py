@@ -139,6 +139,7 @@ def test_burst_does_not_wait_for_workflows_that_expire(fleet):
     assert fleet.client.zcard(fleet.store._keys.of(Q, "workflows")) == 0
 
 
+@pytest.mark.gate
 def test_masters_take_different_parts_of_a_backlog(fleet):
     fleet.submit_chains(130)
     fleet.complete_ready_jobs()

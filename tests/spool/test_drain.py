@@ -213,6 +213,7 @@ def test_every_limit_of_a_run_leaves_the_rest_for_later(store, path, clock, limi
     assert drain.run().files == 3 - files
 
 
+@pytest.mark.gate
 def test_key_is_kept_until_the_deletion_of_its_file_is_synced(store, path):
     """A power failure can bring back every file that one run deleted."""
     for _ in range(3):

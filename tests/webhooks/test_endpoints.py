@@ -204,6 +204,7 @@ def test_request_goes_to_the_resolved_address_with_the_original_host_header(rece
     assert receiver.got[0].headers["host"].startswith("healthy.test:")
 
 
+@pytest.mark.gate
 def test_attempts_are_found_by_event_id_and_url_without_credentials(app, jobs, receiver, caplog):
     deliver = register(app, private=True, backoff=[60], max_attempts=2)
     url = f"{receiver.url}/status/503?token=hunter2"

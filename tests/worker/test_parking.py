@@ -20,6 +20,7 @@ def app():
 
 
 @pytest.mark.parametrize(("handler", "reason"), [("removed", "no_handler"), ("changed", "bad_arguments")])
+@pytest.mark.gate
 def test_old_job_gets_the_whole_grace_period_and_gets_it_again_after_a_requeue(app, handler, reason):
     with app.testing() as jobs:
         app.pause("default")

@@ -63,6 +63,7 @@ def run_jobs(monkeypatch, run_times_ms, *, round_trip_ms, **options):
 @pytest.mark.parametrize(
     ("options", "round_trip_ms", "most"), [({"rate": "100000/s"}, 1, 0.5), ({"limit": 1000}, 30, 1.0)]
 )
+@pytest.mark.gate
 def test_short_jobs_share_round_trips_if_their_limiter_has_room(monkeypatch, options, round_trip_ms, most):
     starts, calls = run_jobs(monkeypatch, [0.1] * 300, round_trip_ms=round_trip_ms, **options)
     assert calls / len(starts) <= most
@@ -88,6 +89,7 @@ def test_pool_starts_no_more_jobs_in_any_window_than_the_rate_allows(rig):
     assert most_per_window([start.at_ns for start in starts], 10**9) <= 200 + 2
 
 
+@pytest.mark.gate
 def test_distant_store_does_not_shrink_the_portions_of_short_jobs(monkeypatch):
     starts, calls = run_jobs(monkeypatch, [0.1] * 700, round_trip_ms=20, rate="1000/s")
     assert calls / len(starts) <= 0.35
@@ -132,6 +134,7 @@ def test_keys_share_admissions_and_keep_their_order_when_a_job_misses_its_permit
     assert (rig.folder / "admissions").stat().st_size / len(jobs) <= 0.4
 
 
+@pytest.mark.gate
 def test_jobs_that_are_admitted_one_by_one_are_not_prefetched_beyond_their_time(monkeypatch):
     """A prefetch that overruns is released, and other workers may meanwhile have started later jobs of its keys."""
     released = []

@@ -156,6 +156,7 @@ def test_only_misread_rows_count_as_changed_after_an_upgrade(command, spool, mon
 
 @pytest.mark.parametrize("flags", [[], ["--no-header", "--args"]])
 @pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.gate
 def test_import_that_has_begun_keeps_its_types(command, spool, monkeypatch, flags, is_old):
     cells = ["many", *map(str, range(500))]
     call = "stock: Count", spool.write("in.csv", "\n".join(cells if flags else ["stock", *cells])), *flags

@@ -32,6 +32,7 @@ def test_import_stays_below_max_pending(place):
     assert done["err"].count("queue default is full (700 pending)") == 1
 
 
+@pytest.mark.gate
 def test_waiting_import_resumes_with_another_limit(spool, monkeypatch):
     monkeypatch.setattr("batchq.cli.import_.progress.LINE_S", 0)
     args = (spool.write("rows.csv", ROWS), "--job", "load")
@@ -92,6 +93,7 @@ def test_only_the_imports_own_rows_behind_a_limit_hold_it_back(place, monkeypatc
     assert send(place, "c.csv", retry)["enqueued"] == 1000
 
 
+@pytest.mark.gate
 def test_job_does_not_wait_for_ever_for_rows_that_may_need_its_permit(spool, monkeypatch):
     job = CurrentJob("reader", "default", "read", 1, 1, 1, 0, 0)
     monkeypatch.setattr("batchq.features.imports.session.job_here", lambda: job)
@@ -110,6 +112,7 @@ def test_the_setting_does_not_count_rows_behind_a_limit(place, monkeypatch):
     assert place.store.stats("default").limited == 1499
 
 
+@pytest.mark.gate
 def test_job_with_a_timeout_does_not_wait_for_rows_behind_a_limit(spool):
     app, imports = App(), []
     app.job(name="read", timeout=60)(lambda: imports.append(send(spool, "a.csv", park)))

@@ -272,6 +272,7 @@ def test_dropped_rows_are_offered_again_after_an_interruption(place):
         assert work(place) == expected
 
 
+@pytest.mark.gate
 def test_correction_offers_dropped_rows_again(spool):
     load(spool, rows([1]), "--id", "id")
     load(spool, rows([1, 2, 3], n1="2,ok", n2="1,bad"), "--id", "id", "--only-changed")
@@ -312,6 +313,7 @@ def test_correction_reads_only_the_failing_jobs(place, has_retry):
     assert outlines.called == has_retry
 
 
+@pytest.mark.gate
 def test_file_that_returns_runs_again_without_a_state_file(place):
     for day, (qty, expected) in enumerate([(1, [1]), (2, [1]), (1, [1]), (1, []), (2, [1]), (1, [1]), (1, [])]):
         load(place, rows([1], n1=f"{qty},ok"), "--state-dir", f"state{day}").ended(0)
@@ -380,6 +382,7 @@ def test_dry_run_counts_the_changed_rows(spool):
     assert work(spool) == list(range(6))
 
 
+@pytest.mark.gate
 def test_corrected_row_is_not_advised_to_be_corrected_again(spool):
     flags = ("--only-changed", "--failed", "f.csv")
     load(spool, rows(range(3), n1="x,ok"), *flags).ended(1, "Correct them")

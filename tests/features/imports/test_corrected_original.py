@@ -11,6 +11,7 @@ ROWS = "id,zip,qty,state\n1,10115,1,ok\n2,02134,many,ok\n3,10115,3,ok\n4,10117,4
 
 
 @pytest.mark.parametrize("flags", [(), ("--id", "id")])
+@pytest.mark.gate
 def test_only_the_failed_rows_that_changed_run(place, flags):
     load(place, ROWS, *flags).ended(1)
     assert work(place) == [1, 3, 5]
@@ -86,6 +87,7 @@ def test_table_is_replaced_only_if_it_has_no_unsaved_edits(spool, name):
     assert (spool.folder / name.replace(".", ".edited.")).read_bytes() == edited
 
 
+@pytest.mark.gate
 def test_duplicates_of_an_interrupted_run_are_listed(spool):
     text = "id,qty\n1,1\n" + "".join(f"{n},1\n" for n in range(1, 1000))
     with on("moved", interrupt):
@@ -93,6 +95,7 @@ def test_duplicates_of_an_interrupted_run_are_listed(spool):
     load(spool, text, "--id", "id", "--failed", "f.csv").ended(0, "wrote 0 failed rows and 1 duplicates")
 
 
+@pytest.mark.gate
 def test_import_of_0_3_0_resumes_without_holding_back_rows(spool, monkeypatch):
     text = "id,qty\n1,x\n" + "".join(f"{n},1\n" for n in range(2, 602))
     flags = ("--sequence", "all", "--halt-on-dead")

@@ -116,6 +116,7 @@ def random_cell(rng, kind, locale):
 
 @pytest.mark.parametrize("seed", seeds(48, in_gate=8))
 @pytest.mark.filterwarnings("ignore:.*rows no longer fail")  # It imports a table twice.
+@pytest.mark.gate
 def test_each_row_arrives_once_with_the_right_values_or_stays_failed(app, seed):
     rng = random.Random(seed)
     file_locale, locale = rng.choice(["us", "de"]), rng.choice(["us", "de"])
@@ -285,6 +286,7 @@ def test_unchanged_row_fails_again_for_the_same_reason(app, text, options):
     assert (reasons(imported), len(before)) == (before, 1)
 
 
+@pytest.mark.gate
 def test_other_currency_stays_failed_in_an_import_of_0_3_0(app):
     imported = app.import_file(write("in.csv", "a,b\n€5.00,1\n$7.00,1\n"), "load", types="a:decimal")
     record = imported.progress().record

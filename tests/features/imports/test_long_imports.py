@@ -27,6 +27,7 @@ def load_until_full(place, limit, *flags):
 
 
 @pytest.mark.parametrize("host", [(), ("--state-dir", "other")])
+@pytest.mark.gate
 def test_resuming_without_progress_does_not_extend_the_time_to_resume(place, set_day, host):
     for day in 0, 5:
         set_day(day)
@@ -37,6 +38,7 @@ def test_resuming_without_progress_does_not_extend_the_time_to_resume(place, set
 
 
 @pytest.mark.parametrize("host", [(), ("--state-dir", "other")])
+@pytest.mark.gate
 def test_progress_extends_the_time_to_resume(spool, set_day, host):
     load_until_full(spool, 500)
     set_day(5)
@@ -46,6 +48,7 @@ def test_progress_extends_the_time_to_resume(spool, set_day, host):
     assert len(spool.jobs()) == 1000
 
 
+@pytest.mark.gate
 def test_import_that_never_had_room_can_be_resumed(spool, set_day):
     spool.imported(spool.write("other.csv", ROWS), *OPTIONS)
     for day in 0, 5:
@@ -56,6 +59,7 @@ def test_import_that_never_had_room_can_be_resumed(spool, set_day):
     assert len(spool.jobs()) == 2000
 
 
+@pytest.mark.gate
 def test_progress_in_one_queue_does_not_extend_the_time_of_another(spool, set_day):
     name = spool.write("in.ndjson", ndjson(*({"job": "a", "queue": "b" if n else "a"} for n in range(1000))))
     for day, limit in (0, "500"), (5, "970"):
@@ -66,6 +70,7 @@ def test_progress_in_one_queue_does_not_extend_the_time_of_another(spool, set_da
     spool.run("import", name, "--envelope").refused(2, "too long ago")
 
 
+@pytest.mark.gate
 def test_scheduled_strict_import_repeats_no_row(spool, set_day):
     for day in 0, 5, 9, 40, 70:
         set_day(day)

@@ -43,6 +43,7 @@ def import_and_correct(spool, file, *options):
     return [job.kwargs for job in spool.jobs()]
 
 
+@pytest.mark.gate
 def test_parquet_decimal_ignores_the_decimal_mark_of_text(spool):
     def text(*values):
         return Array(values, DataType.string())

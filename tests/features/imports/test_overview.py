@@ -1,5 +1,7 @@
 """`batchq imports` shows the progress of imports."""
 
+import pytest
+
 from tests.support.imports import interrupt, on
 
 
@@ -7,6 +9,7 @@ def test_reports_that_there_are_no_imports(spool):
     assert spool.run("imports").ended(0, "no imports found in").out == ""
 
 
+@pytest.mark.gate
 def test_shows_an_import_as_running_stopped_and_finished(spool, monkeypatch):
     monkeypatch.setattr("batchq.features.imports.state.WRITE_S", 0)
     args = (spool.write("rows.csv", "n,pad\n" + f"1,{'x' * 1000}\n" * 1000), "--job", "load")

@@ -141,6 +141,7 @@ def test_import_survives_a_new_parameter(spool, host, kind):
     assert (resumed.summary.counts.earlier, work(spool)) == (480, list(range(600)))
 
 
+@pytest.mark.gate
 def test_other_host_does_not_repeat_an_interrupted_import_with_other_options(place):
     site = Site(place)
     with on("moved", interrupt), pytest.raises(KeyboardInterrupt):

@@ -59,6 +59,7 @@ def test_a_row_is_stored_once_however_often_it_is_sent(shop):
 
 
 @on_sqlite
+@pytest.mark.gate
 def test_jobs_share_their_idempotency_keys_in_redis(shop, servers, prefix):
     for number in range(30):
         shop.commit(number)
@@ -68,6 +69,7 @@ def test_jobs_share_their_idempotency_keys_in_redis(shop, servers, prefix):
 
 @on_sqlite
 @pytest.mark.parametrize("url", [None, "memory:"])
+@pytest.mark.gate
 def test_a_large_transaction_leaves_few_keys_and_its_rows_are_stored_once_in_any_order(new_shop, servers, prefix, url):
     shop = new_shop(url)
     shop.commit_and_die(*range(1050))
@@ -111,6 +113,7 @@ def test_a_row_does_not_overtake_its_sequence_in_the_fallback_spool(new_shop, tm
 
 
 @on_sqlite
+@pytest.mark.gate
 def test_a_job_waits_behind_a_long_backlog_of_its_sequence(shop):
     count = 2 * PAGE_ROWS + 5
     shop.commit_and_die(*range(count), sequence="a")
@@ -131,6 +134,7 @@ def test_a_row_that_commits_after_a_higher_id_is_not_skipped_or_waited_for(shop)
     assert shop.run_jobs() == ["higher id", "too", "lower id", "after both"]
 
 
+@pytest.mark.gate
 def test_concurrent_relays_and_a_producer_keep_the_order(shop):
     shop.commit_and_die(*range(60), sequence="a")
     relays = [threading.Thread(target=shop.relay) for _ in range(3)]

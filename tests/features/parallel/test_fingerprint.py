@@ -84,6 +84,7 @@ def test_order_of_a_set_subclass_is_no_change():
     assert first == second
 
 
+@pytest.mark.gate
 def test_address_in_a_text_model_is_no_change():
     require("sklearn")
     from sklearn.feature_extraction.text import CountVectorizer

@@ -92,6 +92,7 @@ def test_a_request_may_import_or_create_the_app(app):
     assert len(app.registry.schedules) == 2
 
 
+@pytest.mark.gate
 def test_fastapi_views_warn_but_startup_code_does_not(app):
     fastapi, httpx, anyio = map(pytest.importorskip, ("fastapi", "httpx", "anyio"))
     testclient = pytest.importorskip("fastapi.testclient")

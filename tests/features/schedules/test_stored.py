@@ -116,6 +116,7 @@ def test_every_call_has_an_async_form(app):
     asyncio.run(main())
 
 
+@pytest.mark.gate
 def test_both_kinds_are_listed_by_prefix_in_pages(app):
     app.schedule(app.digest, name="d:100x", every=60)
     names = sorted(["d:100x", *(f"d:{n}" for n in range(250))])

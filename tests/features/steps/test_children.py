@@ -196,6 +196,7 @@ def test_a_cancelled_parent_enqueues_no_further_child(app, harness, note):
     assert (ref.status(), harness.store.stats("shipping").totals["enqueued"]) == (None, 0)
 
 
+@pytest.mark.gate
 def test_a_parent_of_many_children_is_not_replayed_for_each(app, harness, note, monkeypatch):
     monkeypatch.setattr(waits, "MANY_CHILDREN", 2)
     child, replays = app.job(note), []

@@ -201,6 +201,7 @@ def test_a_wait_that_lost_a_race_takes_no_signal(app, harness, runs_between):
     assert ref.result(timeout=0) == [[name] for name in names]
 
 
+@pytest.mark.gate
 def test_asyncio_logs_no_error_about_a_suspended_race(app, harness, caplog):
     @app.job
     async def work():
@@ -212,6 +213,7 @@ def test_asyncio_logs_no_error_about_a_suspended_race(app, harness, caplog):
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
 
 
+@pytest.mark.gate
 def test_the_cost_of_a_replay_grows_with_its_calls_and_not_with_their_square(app, harness, slow):
     @app.job
     async def work(count):

@@ -145,6 +145,7 @@ def test_no_step_starts_after_its_handler_has_ended_except_in_middleware(app, no
     assert calls == ["audit"]
 
 
+@pytest.mark.gate
 def test_failing_steps_do_not_each_wait_for_all_the_others(app, harness, monkeypatch):
     sizes, wait, count, started = [], asyncio.wait, 100, []
     monkeypatch.setattr(asyncio, "wait", lambda futures, **more: sizes.append(len(futures)) or wait(futures, **more))

@@ -38,6 +38,7 @@ def finish_all(store: SpoolStore, worker: str) -> int:
     return done
 
 
+@pytest.mark.gate
 def test_space_of_finished_jobs_counts_as_room(tmp_path, monkeypatch):
     clock = ManualClock()
     store = SpoolStore(tmp_path / "s", clock=clock)

@@ -114,6 +114,7 @@ def test_failed_flush_raises_and_the_call_can_be_repeated_safely(
     check_counters(path)
 
 
+@pytest.mark.gate
 def test_wal_size_stays_bounded_under_load(store: SpoolStore, path: Path) -> None:
     row = b'{"job":"x","args":["' + b"y" * 50_000 + b'"]}'
     for _ in range(400):

@@ -217,6 +217,7 @@ def test_jobs_are_spooled_at_maxmemory_and_forwarded_when_memory_is_free(
 # -- after an outage --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_producer_forwards_spooled_jobs_on_later_successful_enqueues(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path
 ) -> None:

@@ -142,6 +142,7 @@ def test_deleted_inbox_log_lets_no_file_overtake(redis_server, prefix, store, sp
     assert pending(redis_server, "mail", prefix) == ["a", "b", "c"]
 
 
+@pytest.mark.gate
 def test_two_forwarders_keep_the_order_of_a_queue_that_fills(redis_server, prefix, store, spool):
     calls = [("mail", a_job()) for _ in range(60)]
     for number, call in enumerate(calls):

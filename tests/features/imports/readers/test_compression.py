@@ -94,6 +94,7 @@ def test_compression_is_detected_regardless_of_the_suffix(read: Reader, name: st
     assert read.values(name, gzip.compress(data) if compressed else data) == [{"a": "1", "b": "2"}]
 
 
+@pytest.mark.gate
 def test_truncated_gzip_imports_the_complete_rows_and_fails(spool: ImportFolder) -> None:
     rows = b"a,b\n" + b"".join(b"%d,%d\n" % (n, zlib.crc32(b"%d" % n)) for n in range(5000))
     data = gzip.compress(rows)

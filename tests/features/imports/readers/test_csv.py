@@ -205,6 +205,7 @@ def test_output_of_the_csv_module_is_read_back_at_any_block_size(
 
 
 @given(st.binary(max_size=200), st.integers(1, 20))
+@pytest.mark.gate
 def test_arbitrary_bytes_give_the_same_rows_at_any_block_size(data: bytes, block: int) -> None:
     try:
         found = rows_of(b"p,q\n" + data, block=block, limit=40)

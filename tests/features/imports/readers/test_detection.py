@@ -126,6 +126,7 @@ def test_ambiguous_file_is_refused_until_an_option_resolves_it(spool, name, data
     assert spool.jobs()[0].kwargs == first
 
 
+@pytest.mark.gate
 def test_encoding_is_decided_from_the_whole_file(spool):
     data = gzip.compress(b"Title\nid;name\n" + (b"1;" + b"x" * 1000 + b"\n") * 600 + b"2;Zo\xeb\n")
     args = (spool.write("f.csv.gz", data), "--job", "echo")
@@ -417,6 +418,7 @@ def stream(data, **options):
 
 
 @given(st.text("a1\"',; \t\n\r#{}[]:\\é\0", max_size=40), st.sampled_from([None, False]))
+@pytest.mark.gate
 def test_detection_only_fails_with_a_message(text, header):
     with suppress(InputRefused, Unreadable):
         lines = [row.line for row in stream(text.encode("latin-1"), header=header)]

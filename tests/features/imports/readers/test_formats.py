@@ -140,6 +140,7 @@ def test_workbooks_written_by_other_programs_are_read(read):
         assert read.values("f.xlsx", variant) == [{"day": "2026-01-31"}]
 
 
+@pytest.mark.gate
 def test_each_sheet_is_a_separate_import(spool):
     args = (spool.write("f.xlsx", xlsx(A=[["n"], [1], ["x"]], B=[["n"], [2]])), "--job", "echo", "--types", "n:int")
     spool.run("import", *args).refused(2, "A, B", "--sheet")
@@ -203,6 +204,7 @@ def test_parquet_memory_is_bounded_in_bytes(monkeypatch):
         open_rows(source, ReaderOptions())
 
 
+@pytest.mark.gate
 def test_panic_of_the_parquet_library_is_not_printed(read, capfd):
     with pytest.raises(InputRefused, match="cannot read the Parquet data"):
         read("f", parquet(["a"]).replace(b"id", b"xy", 1))

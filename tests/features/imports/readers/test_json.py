@@ -169,6 +169,7 @@ def test_malformed_array_yields_the_earlier_rows_and_then_raises(data: bytes, ro
 
 
 @given(st.binary(max_size=120), st.integers(1, 20), st.booleans())
+@pytest.mark.gate
 def test_arbitrary_bytes_give_the_same_rows_at_any_block_size(data: bytes, block: int, array: bool) -> None:
 
     def outcome(size: int) -> tuple[list[tuple[type, int]], bool]:

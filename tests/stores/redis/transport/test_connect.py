@@ -196,6 +196,7 @@ def test_unknown_outcome_starts_a_new_idempotency_stream(redis_server: Server) -
         links.forget()
 
 
+@pytest.mark.gate
 def test_closed_connections_do_not_count_against_the_pool_limit(redis_server: Server) -> None:
     links = links_to(redis_server.url, None)
     for _ in range(300):
