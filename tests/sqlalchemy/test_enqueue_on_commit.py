@@ -134,3 +134,37 @@ def test_a_call_from_after_commit_sends_the_job(app, later, target):
     event.listen(factory if target == "class" else session, "after_commit", lambda session: later(session, "late"))
     session.commit()
     assert enqueued(app) == ["late"]
+
+
+def test_closing_without_a_commit_warns_once(app, later, session):
+    warnings = []
+    app.registry.on_mistake = warnings.append
+    for _ in range(2):
+        session.commit()
+        later(session, "too late")
+        session.close()
+    [warning] = warnings
+    assert warning.startswith("A job of record was discarded")
+    assert enqueued(app) == []
+
+
+def test_closing_an_async_session_without_a_commit_warns(app, later):
+    from sqlalchemy.ext.asyncio import AsyncSession
+
+    async def request():
+        async with AsyncSession() as session:
+            later(session, "discarded")
+
+    asyncio.run(request())
+    assert app.registry.reported == {("commit_missing", "record")}
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_a_commit_or_a_rollback_does_not_warn(app, later, session, end):
+    transaction = session.begin()
+    later(session, "outer")
+    session.begin_nested()
+    later(session, "inner")
+    getattr(transaction, end)()
+    session.close()
+    assert not app.registry.reported
