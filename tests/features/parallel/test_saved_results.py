@@ -1,12 +1,15 @@
 """The folder of `resume`."""
 
 import fcntl
+import json
 import os
 
 import pytest
 
 from batchq import ConfigError
+from batchq.features.parallel.fingerprint import Fingerprints
 from batchq.features.parallel.saved_results import open_saved_results
+from tests.support.dependencies import require
 
 
 def define(source):
@@ -94,3 +97,31 @@ def test_values_that_cannot_be_compared_are_named_once_if_results_are_reused(tmp
         assert [saved.has(saved.name_of((n,))) for n in (1, 2)] == [True, False]
     [record] = caplog.records
     assert (record.batchq["event"], record.batchq["values"]) == ("resume_cannot_compare", "FORM, KEYED")
+
+
+@pytest.fixture
+def function_that_logs():
+    require("loguru")
+    return define("from loguru import logger\ndef f(x): logger.info(x)")
+
+
+def test_state_of_a_loguru_logger_is_not_a_change(tmp_path, function_that_logs, request):
+    from loguru import logger
+
+    with open_saved_results(tmp_path, function_that_logs) as saved:
+        saved.writer.save(saved.name_of((5,)), 6)
+    sink = logger.add(print)
+    request.addfinalizer(lambda: logger.remove(sink))
+    with open_saved_results(tmp_path, function_that_logs) as saved:
+        assert saved.load(saved.name_of((5,))) == 6
+
+
+def test_folder_whose_digests_include_a_loguru_logger_still_resumes(tmp_path, function_that_logs):
+    with open_saved_results(tmp_path, function_that_logs) as saved:
+        saved.writer.save(saved.name_of((5,)), 6)
+    record = tmp_path / "function.json"
+    older = Fingerprints().of_function(function_that_logs, version=2)
+    assert older != json.loads(record.read_text())
+    record.write_text(json.dumps(older))
+    with open_saved_results(tmp_path, function_that_logs) as saved:
+        assert saved.load(saved.name_of((5,))) == 6
