@@ -119,3 +119,15 @@ def test_reload_keeps_a_secret_whose_token_the_project_has_removed(rig, client):
     rig.app(APP)
     reload(rig, rig.start(TOKEN="once"))
     assert variables_of_a_job(client, "SECRET", "TOKEN") == ["ONCE", None]
+
+
+@pytest.mark.slow
+def test_pool_without_preload_reloads_after_the_project_has_changed_directory(rig, client):
+    rig.use_django("import os\nos.chdir(os.path.join(os.path.dirname(__file__), 'data'))")
+    rig.app(APP)
+    (rig.folder / "data").mkdir()
+    pool = rig.start("--no-preload")
+    pool.send(signal.SIGHUP)
+    rig.until(lambda: pool.lines("reloaded") or pool.lines("reload_failed"), "the reload has ended")
+    assert pool.lines("reload_failed") == []
+    assert variables_of_a_job(client, "DJANGO_SETTINGS_MODULE") == ["settings"]
