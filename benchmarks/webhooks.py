@@ -1,4 +1,4 @@
-"""How long do 10,000 webhook deliveries take, and how much do a dead and a slow host delay the other hosts?
+"""How long do webhook deliveries take, and how much do a dead and a slow host delay the other hosts?
 
 Ten hosts answer each POST after 50 ms, one in twenty with 503. Two workers make 100 deliveries at a time each. The
 ideal time counts only the waiting: deliveries * (1 + errors) * latency / concurrency. The baseline is aiohttp without

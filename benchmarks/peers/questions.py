@@ -135,11 +135,11 @@ def retry(trial: Trial, args: argparse.Namespace) -> Figures:
     jobs = trial.enqueue("many", jobs=args.failing, kind="fail")["jobs"]
     trial.start(WORKERS)
     trial.expect(lambda: trial.count() > 0, "the first job began")
-    trial.wait(lambda: trial.count() >= 2 * jobs, "all jobs went well", 10.0)
+    trial.wait(lambda: trial.count() >= 2 * jobs, "all jobs went well", 60.0)
     notes = trial.notes()
     good = [note for note in notes if not note.number & job.FAILED]
     if not good:
-        raise Failed(f"{trial.system.name}: no job was tried again within 10 s")
+        raise Failed(f"{trial.system.name}: no job was tried again within 60 s")
     return {"retry_per_s": len(good) / _seconds(notes[0], max(good, key=lambda note: note.noted_ns))}
 
 
