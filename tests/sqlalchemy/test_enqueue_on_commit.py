@@ -153,14 +153,23 @@ def test_closing_an_async_session_without_a_commit_warns(app, later):
 
     async def request():
         async with AsyncSession() as session:
+            await session.commit()
             later(session, "discarded")
 
     asyncio.run(request())
     assert app.registry.reported == {("commit_missing", "record")}
 
 
+def test_a_request_that_ends_before_its_commit_does_not_warn(app, later, session):
+    with session.begin_nested():
+        later(session, "refused")
+    session.close()
+    assert (enqueued(app), app.registry.reported) == ([], set())
+
+
 @pytest.mark.parametrize("end", ["commit", "rollback"])
 def test_a_commit_or_a_rollback_does_not_warn(app, later, session, end):
+    session.commit()
     transaction = session.begin()
     later(session, "outer")
     session.begin_nested()
