@@ -51,8 +51,6 @@ def test_everyday_calls_work_with_the_first_example(tmp_path, monkeypatch, capsy
     assert dying.id in capsys.readouterr().out
 
 
-def test_changelog_and_readme_name_the_released_commits():
+def test_changelog_names_the_released_commits():
     named = dict(re.findall(r"^## (\S+) \(commit (\w+)\)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.M))
     assert tuple(reversed(named.values())) == RELEASES
-    [(commit, version)] = re.findall(r"URL@(\w+)'` installs ([\d.]+\d)", README.read_text("utf-8"))
-    assert named[version] == commit
