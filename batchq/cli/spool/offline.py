@@ -41,6 +41,8 @@ class OfflineForwarder:
                     f"{found.describe()} that can't be forwarded now: Redis has not accepted them, or the leases of a "
                     "killed pool have not expired yet; try again"
                 )
+            # An earlier warning, such as that of an outage, must not hide this advice.
+            self._warned.discard(found.path)
             self._warn(found, "a pool or another forwarder is using it; if you stop that, run this command again")
 
     def _is_in_use(self, found: OfflineJobs) -> bool:
