@@ -68,58 +68,52 @@ def test_the_fixture_finds_the_app_and_follows_markers(tmp_path):
     assert not (tmp_path / "spool").exists()
 
 
-LATE_IMPORT = """
+SESSION_FIXTURES = """
 import os
 import pytest
-from batchq import App
 
 @pytest.fixture(scope="session", autouse=True)
 def database():
     os.environ["DATABASE"] = "test"
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def tasks():
     import tasks
     tasks.divide.enqueue(1)
     return tasks
 
+@pytest.fixture
+def colour(monkeypatch):
+    monkeypatch.setenv("COLOUR", "red")
+
 @pytest.mark.batchq
-def test_database(tasks, batchq_jobs):
-    assert tasks.DATABASE == "test"
+def test_database(tasks, colour, batchq_jobs):
+    print("database:", tasks.DATABASE)
     assert len(batchq_jobs.run_pending()) == 1
 """
-
-
-@pytest.mark.process
-def test_session_fixtures_run_before_the_marker_imports_the_app(tmp_path):
-    tasks = f"{TASKS}\nimport os\nDATABASE = os.environ['DATABASE']"
-    files = {"tasks.py": tasks, "test_tasks.py": LATE_IMPORT}
-    program = Program(tmp_path, files, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", BATCHQ_APP="tasks:app", DATABASE="real")
-    assert "1 passed" in program.run("-m", "pytest", "-p", "batchq.pytest_plugin").stdout
-    assert not (tmp_path / "spool").exists()
-
-
-SEEDS = """
-import pytest
-{first}
-
-@pytest.fixture(scope="session", params=[1, 2])
-def seeds():
-    from tasks import divide
-    divide.enqueue(1)
-
-@pytest.mark.batchq
-def test_seeds(seeds, batchq_jobs):
-    print("in memory:", len(batchq_jobs.run_pending()))
+APP_FIXTURE = """
+@pytest.fixture
+def batchq_app(database):
+    from tasks import app
+    return app
 """
 
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    ("first", "in_memory", "warnings"), [("import tasks", 2, 0), pytest.param("", 1, 1, marks=pytest.mark.slow)]
+    ("addition", "database", "warns"),
+    [
+        pytest.param("", "real", True, id="imported by the marker"),
+        pytest.param(APP_FIXTURE, "test", False, id="imported as advised"),
+        pytest.param("import tasks as _", "real", False, id="already imported", marks=pytest.mark.slow),
+    ],
 )
-def test_session_fixture_never_reaches_the_real_store_unnoticed(tmp_path, first, in_memory, warnings):
-    files = {"tasks.py": TASKS, "worker.py": "from tasks import app", "test_tasks.py": SEEDS.format(first=first)}
-    program = Program(tmp_path, files, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", BATCHQ_APP="worker:app")
+def test_marker_keeps_session_fixtures_in_memory_and_warns_of_an_early_import(tmp_path, addition, database, warns):
+    tasks = f"{TASKS}\nimport os\nDATABASE = os.environ['DATABASE']"
+    files = {"tasks.py": tasks, "test_tasks.py": SESSION_FIXTURES + addition}
+    program = Program(tmp_path, files, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", BATCHQ_APP="tasks:app", DATABASE="real")
     output = program.run("-m", "pytest", "-s", "-p", "batchq.pytest_plugin").stdout
-    assert (output.count("in memory: 1"), output.count("real store was used")) == (in_memory, warnings)
+    assert f"database: {database}" in output
+    assert ("1 passed, 1 warning in" if warns else "1 passed in") in output
+    assert ("the session fixture 'database' changed DATABASE" in output) == warns
+    assert not (tmp_path / "spool").exists()
