@@ -93,9 +93,8 @@ def test_database(tasks, colour, batchq_jobs):
 """
 APP_FIXTURE = """
 @pytest.fixture
-def batchq_app(database):
-    from tasks import app
-    return app
+def batchq_app(database, batchq_app):
+    return batchq_app
 """
 
 
@@ -112,8 +111,8 @@ def test_marker_keeps_session_fixtures_in_memory_and_warns_of_an_early_import(tm
     tasks = f"{TASKS}\nimport os\nDATABASE = os.environ['DATABASE']"
     files = {"tasks.py": tasks, "test_tasks.py": SESSION_FIXTURES + addition}
     program = Program(tmp_path, files, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", BATCHQ_APP="tasks:app", DATABASE="real")
-    output = program.run("-m", "pytest", "-s", "-p", "batchq.pytest_plugin").stdout
+    output = program.run("-m", "pytest", "-s", "-W", "error", "-p", "batchq.pytest_plugin").stdout
     assert f"database: {database}" in output
     assert ("1 passed, 1 warning in" if warns else "1 passed in") in output
-    assert ("the session fixture 'database' changed DATABASE" in output) == warns
+    assert ("the fixture 'database' changed DATABASE" in output) == warns
     assert not (tmp_path / "spool").exists()
