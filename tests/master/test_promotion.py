@@ -44,9 +44,16 @@ def order(rig: Rig) -> list[int]:
     return [int(line) for line in (rig.folder / "order").read_text().split()]
 
 
+def start_an_hour_later(rig: Rig) -> None:
+    """Start a pool with the store's clock moved forward. The app needs SERVERS_CLOCK."""
+    clock = WallClock(rig.folder, 3600).env()
+    if rig.kind != "spool":
+        server_of(rig).set(f"{rig.prefix}:clock-offset", 3600 * 10**6)
+    rig.start(**clock)
+
+
 def test_five_thousand_jobs_due_in_the_same_millisecond_run_in_order(rig: Rig) -> None:
     """That is more than a 12-bit sequence number can distinguish."""
-    # The store's clock is moved forward instead of waiting.
     rig.app(SERVERS_CLOCK + FULL_PREFETCH + APP)
     at_ms = rig.store.now_ms() + 3_600_000
     rows = [pack_row("work", (n,)) for n in range(5000)]
@@ -57,10 +64,7 @@ def test_five_thousand_jobs_due_in_the_same_millisecond_run_in_order(rig: Rig) -
         rig.store.enqueue("default", [NewJob(ids[n], rows[n], fire_ms=at_ms) for n in some])
     assert rig.stats().counts["delayed"] == 5000
     assert len({job.since_ms for job in all_jobs(rig, State.DELAYED)}) == 1
-    clock = WallClock(rig.folder, 3600).env()
-    if rig.kind != "spool":
-        server_of(rig).set(f"{rig.prefix}:clock-offset", 3600 * 10**6)
-    rig.start(**clock)
+    start_an_hour_later(rig)
     rig.until_counts(done=5000)
     assert order(rig) == list(range(5000))
 
@@ -106,16 +110,15 @@ def test_delays_longer_than_the_lease_survive_a_restart_without_duplicate_runs(r
 
 
 def test_due_jobs_run_by_priority_and_then_by_ready_time(rig: Rig) -> None:
-    rig.app(APP)
-    delayed = [NewJob(new_id(), pack_row("work", (n,)), priority, 1) for n, priority in ((5, -5), (0, 5), (3, 0))]
-    rig.store.enqueue("default", delayed)
-    at_ms = rig.store.now_ms() + 2
-    for n in (1, 2):
-        rig.store.enqueue("default", [NewJob(new_id(), pack_row("work", (n,)))])
-    rig.until(lambda: rig.store.now_ms() > at_ms, "they are due")
-    rig.store.promote("default")
-    rig.store.enqueue("default", [NewJob(new_id(), pack_row("work", (4,)))])
-    rig.start(n=1)
+    rig.app(SERVERS_CLOCK + APP)
+    for n, priority in ((5, -5), (0, 5), (3, 0)):
+        rig.store.enqueue("default", [NewJob(new_id(), pack_row("work", (n,)), priority, delay_ms=3_600_000)])
+    rig.enqueue_many("work", [(1,), (2,)])
+    rig.store.pause("default")
+    start_an_hour_later(rig)
+    rig.until_counts(pending=5, delayed=0)
+    rig.enqueue_many("work", [(4,)])
+    rig.store.resume("default")
     rig.until_counts(done=6)
     assert order(rig) == [0, 1, 2, 3, 4, 5]
 
