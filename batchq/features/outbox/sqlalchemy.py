@@ -14,6 +14,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from batchq.errors import ConfigError
 from batchq.features.outbox.location import LocatedTable, Location
 from batchq.features.outbox.table import Parameters
+from batchq.integrations.sqlalchemy_private import autocommits
 
 T = TypeVar("T")
 
@@ -83,7 +84,7 @@ class _SqlAlchemyTable(LocatedTable):
             return
         level: Any = connection.get_execution_options().get("isolation_level") or connection.default_isolation_level
         is_strict = str(level).replace("_", " ").upper() in _STRICT_ISOLATION.get(self.dialect, ())
-        if lowers_isolation := is_strict and not connection._is_autocommit_isolation():
+        if lowers_isolation := is_strict and not autocommits(connection):
             connection.execution_options(isolation_level="READ COMMITTED")
         try:
             with connection.begin():

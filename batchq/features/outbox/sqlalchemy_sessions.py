@@ -5,45 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from inspect import signature
 from weakref import WeakSet
 
-import sqlalchemy
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from batchq.errors import ConfigError
 from batchq.features.outbox import sender
 from batchq.features.outbox.sqlalchemy import EngineTable, SessionTable, database_of
 from batchq.features.outbox.table import HAS_WRITTEN_SQL
 from batchq.integrations.sqlalchemy import WRITE_STATEMENT
+from batchq.integrations.sqlalchemy_private import binds_of
 
 #: The connections whose latest transaction has changed data.
 _written: WeakSet[Connection] = WeakSet()
-
-
-def check_private_names() -> None:
-    """Raise ConfigError if SQLAlchemy has changed a private name that the outbox needs and that has no public form.
-
-    This opens no connection, because that would run the application's listeners.
-    """
-
-    def parameters(owner: type, method: str) -> list[str]:
-        return list(signature(getattr(owner, method)).parameters)[1:] if hasattr(owner, method) else []
-
-    entry_type = str(SessionTransaction.__annotations__.get("_connections"))
-    is_known = {
-        "Session._flushing": hasattr(Session(), "_flushing"),
-        "SessionTransaction._connections": "[Connection, Transaction, bool, bool]" in entry_type,
-        "SessionTransaction._connection_for_bind": len(parameters(SessionTransaction, "_connection_for_bind")) == 2,
-        "Connection._is_autocommit_isolation": hasattr(Connection, "_is_autocommit_isolation"),
-        "Connection.__init__": parameters(Connection, "__init__")[:2] == ["engine", "connection"],
-    }
-    if changed := [name for name in is_known if not is_known[name]]:
-        raise ConfigError(
-            f"The outbox does not support SQLAlchemy {sqlalchemy.__version__}, which has changed {', '.join(changed)}. "
-            "Upgrade batchq, or install an earlier SQLAlchemy."
-        )
 
 
 @cache
@@ -73,11 +47,7 @@ def choose_table(
 ) -> SessionTable | None:
     """Return the outbox of a database that the flushed session has changed, or None if none of them has one."""
     tables = {one.database: one for one in configured}
-    # Only a connection that the session was given outlives it. The others are reached through their engines.
-    used: dict[Connection, Engine | Connection] = {
-        connection: connection.engine if closes else connection
-        for connection, _, _, closes in transaction._connections.values()
-    }
+    used = binds_of(transaction)
     if isinstance(session.bind, Connection):
         used.setdefault(session.bind, session.bind)
     binds = list(used.values())

@@ -1,0 +1,99 @@
+"""Reads SQLAlchemy's private names, for facts that have no public form. No other module may use those names.
+
+Pools support SQLAlchemy 1.3 and later. The outbox needs 2.0, and calls `check_private_names` first.
+"""
+
+from __future__ import annotations
+
+from inspect import signature
+from typing import TYPE_CHECKING, Any
+
+from batchq.errors import ConfigError
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection, Engine
+    from sqlalchemy.orm import Session, SessionTransaction
+
+
+def transaction_of(owner: Any) -> Any:
+    """Return the transaction of a connection or session. SQLAlchemy 1.3 has no `get_transaction`."""
+    if hasattr(owner, "get_transaction"):
+        return owner.get_transaction()
+    return owner.transaction if hasattr(owner, "dirty") else owner._root._Connection__transaction
+
+
+def root_transaction(connection: Any) -> Any:
+    """Return the connection's outermost transaction, or None. SQLAlchemy 1 makes copies of the connection itself."""
+    found = transaction_of(connection)
+    # SQLAlchemy 1.3 has only the innermost transaction.
+    while (parent := getattr(found, "_actual_parent", None)) is not None:
+        found = parent
+    return found
+
+
+def autocommits(connection: Any) -> bool:
+    if hasattr(connection, "_is_autocommit_isolation"):
+        return bool(connection._is_autocommit_isolation())
+    # Early versions of SQLAlchemy 1 do not say.
+    level = connection.get_execution_options().get("isolation_level")
+    return (level or getattr(connection.dialect, "isolation_level", None)) == "AUTOCOMMIT"
+
+
+def connections_of(transaction: Any) -> Any:
+    """Return a collection that contains the connections of a session's transaction."""
+    if not hasattr(transaction, "_connections"):
+        raise ConfigError(
+            "This version of SQLAlchemy does not let batchq end a session's transaction before it forks. "
+            "Close the sessions that the app uses during its import, or start with --no-preload."
+        )
+    return transaction._connections
+
+
+# -- the outbox
+
+
+def check_private_names() -> None:
+    """Raise ConfigError if SQLAlchemy has changed a private name that the outbox needs and that has no public form.
+
+    This opens no connection, because that would run the application's listeners.
+    """
+    import sqlalchemy
+    from sqlalchemy import Connection
+    from sqlalchemy.orm import Session, SessionTransaction
+
+    def parameters(owner: type, method: str) -> list[str]:
+        return list(signature(getattr(owner, method)).parameters)[1:] if hasattr(owner, method) else []
+
+    entry_type = str(SessionTransaction.__annotations__.get("_connections"))
+    is_known = {
+        "Session._flushing": hasattr(Session(), "_flushing"),
+        "SessionTransaction._connections": "[Connection, Transaction, bool, bool]" in entry_type,
+        "SessionTransaction._connection_for_bind": len(parameters(SessionTransaction, "_connection_for_bind")) == 2,
+        "Connection._is_autocommit_isolation": hasattr(Connection, "_is_autocommit_isolation"),
+        "Connection.__init__": parameters(Connection, "__init__")[:2] == ["engine", "connection"],
+    }
+    if changed := [name for name in is_known if not is_known[name]]:
+        raise ConfigError(
+            f"The outbox does not support SQLAlchemy {sqlalchemy.__version__}, which has changed {', '.join(changed)}. "
+            "Upgrade batchq, or install an earlier SQLAlchemy."
+        )
+
+
+def binds_of(transaction: SessionTransaction) -> dict[Connection, Engine | Connection]:
+    """Map each connection of a session's transaction to the bind that reaches its database after the commit.
+
+    Only a connection that the session was given outlives it. The others are reached through their engines.
+    """
+    return {
+        connection: connection.engine if closes else connection
+        for connection, _, _, closes in transaction._connections.values()
+    }
+
+
+def connection_for(transaction: SessionTransaction, bind: Engine | Connection) -> Connection:
+    """Like `Session.connection`, which raises while the `with` block of a released savepoint is ending."""
+    return transaction._connection_for_bind(bind, None)
+
+
+def is_flushing(session: Session) -> bool:
+    return session._flushing
