@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, TypeVar, cast
 
+from batchq.client import uncommitted
 from batchq.client.producer import Producer
 from batchq.testing.clock import HarnessClock, Start
 from batchq.testing.harness import Harness
@@ -33,6 +34,7 @@ class Testing:
             stack.callback(clock.close)
             harness = self._new_harness(clock=clock)
             stack.enter_context(self._producer.using(harness))
+            stack.enter_context(uncommitted.checking(harness))
             self._open.append((harness, stack.pop_all()))
         return harness
 

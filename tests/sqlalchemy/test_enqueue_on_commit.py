@@ -136,19 +136,21 @@ def test_a_call_from_after_commit_sends_the_job(app, later, target):
     assert enqueued(app) == ["late"]
 
 
-def test_closing_without_a_commit_warns_once(app, later, session):
-    warnings = []
-    app.registry.on_mistake = warnings.append
+def discarded(caplog):
+    return [record.batchq for record in caplog.records if record.getMessage().startswith("commit_missing")]
+
+
+def test_closing_without_a_commit_logs_every_job(app, later, session, caplog):
+    refs = []
     for _ in range(2):
         session.commit()
-        later(session, "too late")
+        refs += [later(session, "too late"), later(session, "also too late")]
         session.close()
-    [warning] = warnings
-    assert warning.startswith("A job of record was discarded")
+    assert [(event["handler"], event["job"]) for event in discarded(caplog)] == [("record", ref.id) for ref in refs]
     assert enqueued(app) == []
 
 
-def test_closing_an_async_session_without_a_commit_warns(app, later):
+def test_closing_an_async_session_without_a_commit_warns(app, later, caplog):
     from sqlalchemy.ext.asyncio import AsyncSession
 
     async def request():
@@ -157,18 +159,18 @@ def test_closing_an_async_session_without_a_commit_warns(app, later):
             later(session, "discarded")
 
     asyncio.run(request())
-    assert app.registry.reported == {("commit_missing", "record")}
+    assert [event["handler"] for event in discarded(caplog)] == ["record"]
 
 
-def test_a_request_that_ends_before_its_commit_does_not_warn(app, later, session):
+def test_a_request_that_ends_before_its_commit_does_not_warn(app, later, session, caplog):
     with session.begin_nested():
         later(session, "refused")
     session.close()
-    assert (enqueued(app), app.registry.reported) == ([], set())
+    assert (enqueued(app), discarded(caplog)) == ([], [])
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback"])
-def test_a_commit_or_a_rollback_does_not_warn(app, later, session, end):
+def test_a_commit_or_a_rollback_does_not_warn(app, later, session, end, caplog):
     session.commit()
     transaction = session.begin()
     later(session, "outer")
@@ -176,4 +178,4 @@ def test_a_commit_or_a_rollback_does_not_warn(app, later, session, end):
     later(session, "inner")
     getattr(transaction, end)()
     session.close()
-    assert not app.registry.reported
+    assert not discarded(caplog)
