@@ -6,15 +6,18 @@ or columns than before, which would shift its chunks.
 
 from __future__ import annotations
 
-from collections.abc import Container
-from inspect import Parameter, Signature
+from collections.abc import Callable, Container
+from contextlib import AsyncContextDecorator, ContextDecorator
+from inspect import Parameter, Signature, unwrap
 from typing import Any, NamedTuple
 
-from batchq.core.arity import Arity, signature_of
+from batchq.core.arity import Arity, is_decorated, signature_of
 from batchq.core.registry import HandlerSpec
 from batchq.features.imports.annotations import allowed_classes, may_be_structure
 
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+#: Identifies the wrappers that contextlib makes, as for `@transaction.atomic`. They pass their arguments on unchanged.
+_CONTEXT_WRAPPERS = [decorator()(print).__code__ for decorator in (ContextDecorator, AsyncContextDecorator)]
 
 
 def arity_of(signature: Signature, name: str) -> Arity:
@@ -49,11 +52,20 @@ def _parameters_except(signature: Signature, names: Container[str]) -> list[Para
     return [one for one in signature.parameters.values() if one.name not in names]
 
 
+def _has_only_context_decorators(function: Callable[..., Any]) -> bool:
+    inner = unwrap(function, stop=lambda one: getattr(one, "__code__", None) not in _CONTEXT_WRAPPERS)
+    return inner is not function and not is_decorated(inner)
+
+
 class Parameters:
     def __init__(self, handler: HandlerSpec | None, recorded: dict[str, str] | None = None) -> None:
         """`recorded` is the `shape` with which the import began."""
         self.arity, found, self.added = _visible_signature(handler, recorded)
         self._handler = handler
+        #: Decides whether columns fit as they are. Only `arity` refuses rows, since middleware may add arguments.
+        self.matching_arity = self.arity
+        if handler is not None and self.arity and _has_only_context_decorators(handler.signature or handler.function):
+            self.matching_arity = arity_of(Signature(found), handler.name)
         self._required = [one.name for one in found if one.kind in _NAMED and one.default is one.empty]
         self.names = [one.name for one in found if one.kind in _NAMED]
         self.takes_any_name = self.arity is None or any(one.kind is one.VAR_KEYWORD for one in found)
