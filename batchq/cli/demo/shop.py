@@ -84,7 +84,7 @@ def update_catalog() -> None:
 @app.job(name="set_price", queue="catalog", timeout=60, rate="20/s")
 def set_price(sku: str, cents: int) -> None:
     if cents <= 0:
-        raise Dead(f"The price of {sku} must be positive")
+        raise Dead(f"The price of {sku} must be more than 0 cents")
 
 
 def import_prices(folder: Path) -> None:

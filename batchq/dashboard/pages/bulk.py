@@ -15,7 +15,14 @@ from batchq.dashboard.pages.jobs import waits_of
 from batchq.dashboard.rendering import mask_passwords
 from batchq.features.history import queries as runs
 from batchq.features.imports.reports.queries import ImportRecord, ImportStats, find_import, list_imports, read_import
-from batchq.features.imports.reports.tables import FAILED_COLUMNS, csv_line, failed_table, faults, from_cell, to_cell
+from batchq.features.imports.reports.tables import (
+    FAILED_COLUMNS,
+    csv_line,
+    failed_table,
+    from_cell,
+    highlights,
+    to_cell,
+)
 from batchq.features.workflows.queries import (
     WorkflowStats,
     blocked_after_running,
@@ -86,7 +93,7 @@ def _shown_cells(record: ImportRecord, row: list[str]) -> ShownCells:
     cells = row[len(FAILED_COLUMNS) :]
     width = len(record.columns)
     padded = cells[:width] + [""] * (width - len(cells))
-    at_fault = faults(record, row[1], cells) if cells else set()
+    at_fault = highlights(record, row[1], cells) if cells else set()
     return ShownCells(padded[:MAX_COLUMNS], cells[width:], at_fault)
 
 
