@@ -73,7 +73,8 @@ def dict_subclasses(value: Any) -> list[Any]:
 
 
 def _is_sent(model: Any, name: str) -> bool:
-    field = type(model).__pydantic_fields__.get(name)
+    # pydantic before 2.10 lacks the attribute. The converter then names the version that is needed.
+    field = getattr(type(model), "__pydantic_fields__", {}).get(name)
     return field is not None and not field.exclude
 
 
