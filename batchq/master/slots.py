@@ -15,7 +15,7 @@ def few_slots(endpoint_slots: Mapping[str, int], settings: Settings, queues: Con
         {
             "queue": queue,
             "why": f"the pool runs {plural(slots, 'job')} at a time, so one slow webhook endpoint can delay all others",
-            "advice": f"serve that queue with `batchq start -q {queue} --concurrency {max(200, 2 * taken)}`",
+            "advice": f"serve that queue with `batchq start -q {queue} -n 1 --concurrency {max(200, 2 * taken)}`",
         }
         for queue, taken in endpoint_slots.items()
         if queue in queues and slots <= taken

@@ -19,7 +19,9 @@ def test_receiver_needs_both_its_authority_and_a_client_certificate(tmp_path):
     server.verify_mode = ssl.CERT_REQUIRED
     client, receiver = ssl.create_default_context(cafile=certificate), Receiver(server)
     try:
-        assert "CERTIFICATE_VERIFY_FAILED" in attempt(receiver.url).errors[0]["error"]
+        untrusted = attempt(receiver.url).errors[0]["error"]
+        assert "CERTIFICATE_VERIFY_FAILED" in untrusted
+        assert "SSL_CERT_FILE" in untrusted
         assert attempt(receiver.url, ssl_context=client).errors[0]["kind"] == "DeliveryFailed"
         client.load_cert_chain(certificate, key)
         assert attempt(receiver.url, ssl_context=client) is None
