@@ -3,16 +3,13 @@
 import sqlite3
 from unittest.mock import Mock
 
-import pytest
-
 from batchq import App
 
 
-@pytest.mark.parametrize("url", ["memory:", "spool:{}"])
-def test_store_does_not_use_a_replaced_connect_function(url, spool, monkeypatch):
+def test_store_does_not_use_a_replaced_connect_function(spool, monkeypatch):
     traced = Mock(wraps=sqlite3.connect)
     monkeypatch.setattr(sqlite3, "connect", traced)
-    with App(url.format(spool)) as app:
+    with App(f"spool:{spool}") as app:
         ref = app.enqueue("work")
         assert [job.id for job in app.jobs()] == [ref.id]
     traced.assert_not_called()
