@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import redis
 
-from batchq import App
+from batchq import App, StoreUnavailable
 from batchq.core.store import RetentionPeriods
 from batchq.stores.fallback.forward import RedisDrain
 from tests.support.topology import Cluster, Replicated
@@ -131,18 +131,35 @@ def test_replica_that_is_down_is_not_waited_for(flavour, request):
 def test_no_accepted_job_is_lost(topology, failovers, spool):
     refs, stop = [], threading.Event()
     settings = {"fallback_ephemeral": True, "enqueue_confirm": "replicas:1", "enqueue_timeout": 1}
-    with App(topology.servers.url, spool=spool, **settings) as app:
+    with (
+        App(topology.servers.url, spool=spool, **settings) as app,
+        App(topology.servers.url, spool=spool, **settings) as reader,
+    ):
+
+        def can_read():
+            with suppress(StoreUnavailable):
+                return all(reader.get(ref.id) for ref in [one for one in refs if not one.spooled][:3])
+
+        def mostly_read():
+            """Enqueue only until a job is spooled, so that no write of this app can end its outage."""
+            has_spooled = False
+            while not stop.wait(0.1):
+                can_read()
+                if not has_spooled:
+                    refs.append(ref := reader.enqueue("work"))
+                    has_spooled = ref.spooled
 
         def produce():
             while not stop.wait(0.03):
                 refs.append(app.enqueue("work"))
 
         with ThreadPoolExecutor() as threads:
-            producers = [threads.submit(produce) for _ in range(2)]
+            producers = [threads.submit(work) for work in (produce, produce, mostly_read)]
             try:
                 for number in range(failovers):
                     fail_over(topology, refs, kill=number % 2 == 1)
                 stable_primary(topology)
+                until(can_read, "the reader has recovered")
             finally:
                 stop.set()
                 for producer in producers:
