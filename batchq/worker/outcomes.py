@@ -33,7 +33,18 @@ from batchq.errors import (
     UnknownHandler,
     Yielded,
 )
-from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Outcome, Released, Retried, Snoozed, pack_error
+from batchq.job import (
+    SNOOZE_MIN_MS,
+    Buried,
+    Claim,
+    Completed,
+    Outcome,
+    Released,
+    Retried,
+    Snoozed,
+    completed_without_result,
+    pack_error,
+)
 from batchq.stores.failure_log import FailureLog, claim_keys, log_not_undone
 from batchq.worker.arguments import UnfitArguments
 from batchq.worker.batched import MARKS_DISCARDED
@@ -79,7 +90,7 @@ class OutcomeBuilder:
             if result is not None:
                 job.scratch.result = excerpt(result)
         if job.keep_ms <= 0 and job.workflow is None:
-            return tuple.__new__(Completed, (job.claim, b"", 0))
+            return completed_without_result(job.claim)
         try:
             if job.workflow is not None and job.workflow.added is not None:
                 data = job.workflow.added.pack_result(result, partial(self._pack_result, job))

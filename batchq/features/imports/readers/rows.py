@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import codecs
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from batchq.core.json import orjson
@@ -39,6 +40,10 @@ class Row(NamedTuple):
     value: list[Any] | dict[str, Any]
     #: The row's original text, in pieces.
     raw: Sequence[bytes]
+
+
+#: Takes the constructor's arguments as a tuple, and saves a Python call per row.
+new_row: Callable[[tuple[int, object, Sequence[bytes]]], Row] = partial(tuple.__new__, Row)
 
 
 class UnreadableRow(NamedTuple):
