@@ -56,6 +56,23 @@ def test_pool_follows_a_sentinel_failover_under_load(watched: Watched, rig: Rig)
 
 
 @pytest.mark.slow
+def test_busy_pool_finds_work_in_its_other_queues_after_a_failover(watched, rig):
+    ids = [job for queue in ("default", "a") for job in rig.enqueue_many("work", [(0.03,)] * 100, queue)]
+    rig.until(lambda: watched.replica.client.exists(f"{rig.prefix}:{{a}}:rows"), "the replica has the jobs")
+    pool = rig.start("--lease", "5s", "-q", "default,a,b,c", n=3)
+    rig.until(lambda: len(rig.ledger.ends()) >= 20, "20 jobs ran")
+    watched.primary.kill()
+    watched.detect_failures()
+    watched.until_promoted()
+    rig.until(lambda: pool.lines("store_back"), "the pool is at the new primary")
+    ids += [rig.enqueue("work", queue=queue) for queue in "bc"]
+    for queue in ("default", "a", "b", "c"):
+        rig.until_counts(queue, pending=0, active=0, delayed=0)
+    assert {entry.job for entry in rig.ledger.ends()} == set(ids)
+    assert not pool.lines("worker_died")
+
+
+@pytest.mark.slow
 def test_failover_to_a_lagging_replica_loses_only_unreplicated_writes(watched: Watched, rig: Rig) -> None:
     """Jobs whose enqueue was not replicated are lost. Jobs whose acknowledgement was not replicated run again."""
     pool = rig.start("--lease", "5s", n=3)
