@@ -140,10 +140,13 @@ def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) ->
     print(f"Celery {version('celery')}")
     compared = contenders(args.peers, args.baseline)
     runs: dict[str, list[list[float]]] = defaultdict(list)
+    order = list(compared.items())
     for _ in range(args.repeat):
-        for name, (system, python) in compared.items():
+        for name, (system, python) in order:
             figures = run(args, system, python, new_url())
             runs[name].append(list(figures.values()))
+        # No system is always the first, or always follows the same one.
+        order.reverse()
     compare(runs, list(figures))
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from peers import plot
-from peers.systems import IN_FILES, OURS
+from peers.systems import IN_FILES, OURS, SPOOLS
 
 ROOT = Path(__file__).resolve().parents[2]
 PLOT = ROOT / "docs" / "peers.svg"
@@ -89,6 +89,7 @@ def column(result: dict[str, Any], figure: Figure) -> dict[str, float]:
 
 def label(system: str) -> str:
     return {
+        "batchq_minimal": "batchq, minimal history",
         "batchq_spool": "batchq, spool",
         "batchq_spool_unsynced": "batchq, spool not synced",
         "bullmq_node": "BullMQ (Node)",
@@ -146,7 +147,7 @@ def ratios(result: dict[str, Any]) -> str:
         found = {name: value for name, value in found.items() if is_sure(result, name, figure)}
         pairs = [("batchq", [name for name, value in found.items() if name not in OURS + IN_FILES and value > 0])]
         if figure.name in ("drain_per_s", "one_per_s", "many_per_s"):
-            pairs += [(ours, [theirs]) for ours, theirs in zip(OURS[1:], IN_FILES, strict=True)]
+            pairs += [(ours, [theirs]) for ours, theirs in zip(SPOOLS, IN_FILES, strict=True)]
         for ours, others in pairs:
             others = [name for name in others if name in found]
             if ours not in found or not others:

@@ -13,8 +13,9 @@ from peers import environments
 
 ADAPTERS = Path(__file__).resolve().parent / "adapters"
 CHECKOUT = ADAPTERS.parents[2]
+SPOOLS = ("batchq_spool", "batchq_spool_unsynced")
 #: batchq first: the others are held against it.
-OURS = ("batchq", "batchq_spool", "batchq_spool_unsynced")
+OURS = ("batchq", "batchq_minimal", *SPOOLS)
 #: What batchq's spools are held against, in their order.
 IN_FILES = ("huey_sqlite", "huey_sqlite_unsynced")
 
