@@ -72,8 +72,7 @@ def report():
 
 class CommitTests(TransactionTestCase):
     def test_commit(self):
-        with app.testing():
-            self.assertEqual(self.client.post("/orders", {"email": "ada@example.org"}).status_code, 200)
+        self.assertEqual(self.client.post("/orders", {"email": "ada@example.org"}).status_code, 200)
 
 class TaskTests(TestCase):
     def test_backend(self):
@@ -154,6 +153,7 @@ def test_django_examples_form_a_working_project(tmp_path):
     require("django", "django_tasks")
     files = {
         "settings.py": DJANGO_SETTINGS + example("django.md", "settings.py").replace("...", '"shop"'),
+        "runner.py": example("django.md", "runner.py"),
         "shop/__init__.py": "",
         "shop/models.py": DJANGO_MODELS,
         "shop/tasks.py": example("django.md", "tasks.py"),
@@ -163,6 +163,7 @@ def test_django_examples_form_a_working_project(tmp_path):
     handlers, states = blocks(DOCS / "django.md", "output")
     tests = run_python(tmp_path, files, "-m", "django", "test", "--settings=settings")
     assert "Ran 3 tests" in tests.stderr
+    assert not (tmp_path / "var/spool").exists()
     check_output(states.text, tests.stdout)
     check = run_python(tmp_path, {"manage.py": DJANGO_MANAGE}, "manage.py", "batchq", "check")
     check_output(handlers.text, check.stdout)

@@ -35,6 +35,7 @@ def test_bad_row_fails_alone_and_a_download_is_loaded(tmp_path, postgres, downlo
             reader.read(block)
         reader.finish()
     assert postgres.execute("SELECT number FROM orders ORDER BY 1") == [(n,) for n in range(1, 2000) if n != 2]
+    assert postgres.execute("SELECT nextval('orders_number_seq')") == [(4,)]
     [_, failed] = openpyxl.load_workbook(tmp_path / "failed.xlsx").active.values
     assert "CheckViolation" in failed[1]
     assert failed[3:] == ("2", "Bo Chen", "-4.10")
