@@ -10,6 +10,7 @@ from batchq.core.gates import GateState, describe_failures
 from batchq.core.record import with_fields
 from batchq.job import NewJob, pack_row
 from tests.support.servers import free_port
+from tests.support.timeouts import retry_once
 
 
 @pytest.fixture
@@ -88,6 +89,6 @@ def test_open_circuit_does_not_claim_zero_failures(phase, failures, text):
 
 def test_workers_separates_the_outage_from_what_it_shows(monkeypatch, capsys):
     monkeypatch.setattr(status, "local_status", lambda pid_file: {"workers": []})
-    monkeypatch.setenv("BATCHQ_ENQUEUE_TIMEOUT", "100ms")
+    retry_once(monkeypatch)
     status.workers.main(["--url", f"redis://127.0.0.1:{free_port()}/0", "--json"], standalone_mode=False)
     assert "the server is running\nbatchq: showing this host's workers" in capsys.readouterr().err

@@ -12,7 +12,7 @@ from batchq.stores.redis.scripts import shipped
 from batchq.stores.redis.transport import ahead
 from tests.support.proxy import Proxy
 from tests.support.servers import Server
-from tests.support.timeouts import set_timeout
+from tests.support.timeouts import retry_once
 
 Q = "default"
 ENQUEUE = shipped("enqueue").sha.encode()
@@ -89,7 +89,7 @@ def test_outage_reports_the_idempotency_key_and_the_number_of_stored_jobs(
         def items() -> Iterator[tuple[int]]:
             for n in range(1, 3 * CHUNK + 1):
                 if n == CHUNK + 100:
-                    set_timeout(app, 0.2)
+                    retry_once(monkeypatch)
                     proxy.refusing = True
                     proxy.cut_all()
                 yield (n,)

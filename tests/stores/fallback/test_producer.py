@@ -24,7 +24,7 @@ from batchq.stores.redis.store import RedisStore
 from tests.support.proxy import Proxy
 from tests.support.servers import Server, free_port
 from tests.support.startup.sitecustomize import PATIENT_S
-from tests.support.timeouts import HOUR_S, set_timeout
+from tests.support.timeouts import HOUR_S, retry_once, set_timeout
 from tests.support.waiting import DEADLINE_S, until
 
 Q = "default"
@@ -119,9 +119,10 @@ def test_enqueue_many_spools_every_job_during_an_outage(app_on: Callable[..., Ap
 
 @pytest.mark.parametrize("off", [None, False])
 def test_enqueue_without_a_fallback_raises_store_unavailable(
-    app_on: Callable[..., App], spool: Path, off: object
+    app_on: Callable[..., App], spool: Path, off: object, monkeypatch
 ) -> None:
-    app = app_on(f"redis://127.0.0.1:{free_port()}/0", fallback=off)
+    retry_once(monkeypatch)
+    app = app_on(f"redis://127.0.0.1:{free_port()}/0", fallback=off, enqueue_timeout=PATIENT_S)
     for _ in range(2):
         with pytest.raises(StoreUnavailable, match="check the url and that the server"):
             app.enqueue("work")
@@ -150,17 +151,19 @@ def test_spool_on_tmpfs_is_refused_unless_fallback_ephemeral_is_set(
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def test_error_names_both_causes_when_redis_and_the_spool_fail(app_on: Callable[..., App], spool: Path) -> None:
+def test_error_names_both_causes_when_redis_and_the_spool_fail(app_on, spool, monkeypatch):
+    retry_once(monkeypatch)
     spool.mkdir(mode=0o700)
     (spool / "letters.txt").write_text("not a spool")
-    app = app_on(f"redis://127.0.0.1:{free_port()}/0")
+    app = app_on(f"redis://127.0.0.1:{free_port()}/0", enqueue_timeout=PATIENT_S)
     with pytest.raises(StoreUnavailable, match=r"refused.*fallback spool also failed.*letters\.txt"):
         app.enqueue("work")
 
 
 def test_error_reports_an_unknown_outcome_when_the_spool_is_unusable(
-    app_on: Callable[..., App], redis_server: Server, spool: Path
+    app_on: Callable[..., App], redis_server: Server, spool: Path, monkeypatch
 ) -> None:
+    retry_once(monkeypatch)
     spool.mkdir(mode=0o700)
     (spool / "letters.txt").write_text("not a spool")
     with Proxy(redis_server.port) as proxy:
@@ -172,7 +175,6 @@ def test_error_reports_an_unknown_outcome_when_the_spool_is_unusable(
         app = app_on(proxy.url, enqueue_timeout=PATIENT_S)
         app.enqueue("work")
         proxy.cut = lambda reply: True
-        set_timeout(app, 0.3)
         with pytest.raises(StoreUnavailable) as reply_lost:
             app.enqueue("work")
     assert (not_sent.value.maybe, not_sent.value.mark) == (False, None)

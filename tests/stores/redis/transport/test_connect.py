@@ -31,6 +31,7 @@ from batchq.stores.redis.transport.outage import Outage
 from batchq.stores.redis.transport.replies import AttemptFailed, ErrorReply, raise_for
 from tests.support.proxy import Proxy
 from tests.support.servers import Server, free_port
+from tests.support.timeouts import ignore_stalls
 from tests.support.waiting import DEADLINE_S
 
 SOURCES = Path(connect.__file__).parent
@@ -126,11 +127,12 @@ def test_retries_end_at_the_deadline(unreachable_url, clock, patience_s):
 
 
 @pytest.mark.parametrize("opened", [False, True])
-def test_call_to_an_unresponsive_server_times_out_before_the_socket_timeout(redis_server: Server, opened: bool) -> None:
+def test_call_to_an_unresponsive_server_times_out_before_the_socket_timeout(redis_server, opened, monkeypatch):
     with Proxy(redis_server.port) as proxy:
         links = links_to(proxy.url, None, socket_timeout_s=3600)
         if opened:
             links.run(ping)
+        ignore_stalls(monkeypatch)
         links.patience_s = 0.3
         proxy.silent = True
         began = time.monotonic()

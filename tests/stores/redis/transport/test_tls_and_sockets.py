@@ -24,6 +24,7 @@ from tests.support.rig import opened
 from tests.support.servers import Server
 from tests.support.snippets import NO_POLLING, NO_POLLING_FLAGS
 from tests.support.startup.sitecustomize import PATIENT_S
+from tests.support.timeouts import ignore_stalls, retry_once
 from tests.support.tls_proxy import TRUST_CA, tls_in_front_of
 
 
@@ -52,14 +53,13 @@ def test_pool_runs_over_tls(tls_url: str, prefix: str, tmp_path: Path) -> None:
         assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
 
 
-def test_untrusted_or_mismatched_certificate_is_refused(
-    redis_server: Server, prefix: str, resolver: threading.Event
-) -> None:
+def test_untrusted_or_mismatched_certificate_is_refused(redis_server, prefix, resolver, monkeypatch):
+    retry_once(monkeypatch)
     resolver.set()
     with tls_in_front_of(redis_server) as port:
         for url in (f"rediss://127.0.0.1:{port}/0", f"rediss://db.example:{port}/0?{TRUST_CA}"):
-            store = RedisStore(url, prefix=prefix, patience_s=0.2)
-            with pytest.raises(StoreUnavailable) as caught:
+            store = RedisStore(url, prefix=prefix)
+            with pytest.raises(StoreUnavailable, match="certificate") as caught:
                 store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
             assert caught.value.maybe is False
             store.close()
@@ -137,12 +137,11 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     may_answer.set()
 
 
-def test_hung_dns_lookup_times_out_and_is_shared_by_later_calls(
-    redis_server: Server, prefix: str, resolver: threading.Event
-) -> None:
+def test_hung_dns_lookup_times_out_and_is_shared_by_later_calls(redis_server, prefix, resolver, monkeypatch):
     store = RedisStore(f"redis://db.example:{redis_server.port}/0", prefix=prefix, patience_s=0.3)
     before = set(threading.enumerate())
     for _ in range(3):
+        ignore_stalls(monkeypatch)
         with pytest.raises(StoreUnavailable, match=r"no address of db\.example") as caught:
             store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
         assert caught.value.maybe is False
