@@ -79,9 +79,11 @@ class Fleet:
 
 
 @contextmanager
-def running(url: str, pools: int, args: argparse.Namespace, **variables: str) -> Iterator[Fleet]:
+def running(
+    url: str, pools: int, args: argparse.Namespace, size: str = f"1:{MAX_WORKERS}", **variables: str
+) -> Iterator[Fleet]:
     work.app.configure({"url": url, "fallback": False, "enqueue_timeout": "30s"})
-    command = [sys.executable, "-m", "batchq", "start", "-n", f"1:{MAX_WORKERS}", "--shutdown-timeout", "0.1s"]
+    command = [sys.executable, "-m", "batchq", "start", "-n", size, "--shutdown-timeout", "0.1s"]
     with tempfile.NamedTemporaryFile() as out, tempfile.TemporaryDirectory() as spool:
         environment = os.environ | {"BATCHQ_URL": url, "BATCHQ_SPOOL": spool, "BATCHQ__OUT": out.name} | variables
         start = partial(subprocess.Popen, cwd=rig.HERE, env=environment, stderr=subprocess.DEVNULL)
