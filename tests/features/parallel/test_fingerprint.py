@@ -224,6 +224,14 @@ def test_own_module_that_only_the_function_imports_is_refused(install):
         fingerprint("def f(x):\n  import scoring")
 
 
+def test_one_error_names_all_modules_that_are_not_imported(install, tmp_path, monkeypatch):
+    install("project", "def score(x): ...")
+    (tmp_path / "weights.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(ConfigError, match=r"imports scoring\.inner, weights\. Import them before the map"):
+        fingerprint("def g():\n  import weights\ndef f(x):\n  from scoring import inner, score\n  g()")
+
+
 def test_compiled_functions_of_an_installed_package_are_not_reported():
     require("numpy")
     from numpy.random import SeedSequence

@@ -69,7 +69,7 @@ def test_only_large_results_have_files_of_their_own(tmp_path):
         names = [saved.name_of((n,)) for n in range(101)]
         for name, result in zip(names, results, strict=True):
             saved.writer.save(name, result)
-    assert {*os.listdir(tmp_path)} == {"function.json", "lock", "log.pickle", names[-1]}
+    assert {*os.listdir(tmp_path)} == {"batchq-classes.json", "function.json", "lock", "log.pickle", names[-1]}
     with open_saved_results(tmp_path, abs) as saved:
         assert [saved.load(name) for name in names if saved.has(name)] == results
 
