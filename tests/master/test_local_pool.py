@@ -15,6 +15,7 @@ from tests.support.pools import on_spool
 from tests.support.rig import kill
 from tests.support.servers import die_with_parent
 from tests.support.snippets import override
+from tests.support.waiting import DEADLINE_S
 
 SQUARE = """
 @app.job(result=True, backoff=[0.01])
@@ -559,3 +560,47 @@ def test_own_threads_cause_no_warning_about_the_fork(rig):
         pass
     """
     assert "multi-threaded" not in run(rig, source)[1]
+
+
+@on_spool
+@pytest.mark.parametrize("keyword", ["async with", pytest.param("with", marks=pytest.mark.slow)])
+def test_death_of_the_master_is_logged_although_nothing_waits_for_a_result(rig, keyword):
+    source = f"""
+    import asyncio, logging.handlers, queue
+    records = queue.Queue()
+    logging.getLogger("batchq").addHandler(logging.handlers.QueueHandler(records))
+
+    async def main():
+        {keyword} app.pool(1, wait=False):
+            pass
+        {keyword} app.pool(1, wait=False) as pool:
+            os.kill(pool.pid, signal.SIGKILL)
+            record = records.get(timeout={DEADLINE_S})
+            print(record.levelname, record.message)
+
+    try:
+        asyncio.run(main())
+    except PoolFailed:
+        print("further records:", records.qsize())
+    """
+    out, _ = run(rig, source, override("batchq.master.local_pool", WATCH_S=0.001) + SQUARE)
+    assert out[0].startswith("ERROR pool_failed")
+    assert "SIGKILL" in out[0]
+    assert out[1] == "further records: 0"
+
+
+@on_spool
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists native threads")
+def test_each_pool_warns_only_of_new_native_threads_and_never_of_those_of_io_uring(rig):
+    source = """
+    import ctypes
+    libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+    for name in (b"iou-sqp-12", b"vips", b"iou-wrk-12", b"rayon"):
+        assert libc.pthread_create(ctypes.byref(thread), None, libc.pause, None) == 0
+        assert libc.pthread_setname_np(thread, name) == 0
+        with app.pool(1, wait=False):
+            pass
+    """
+    _, err = run(rig, source)
+    warned = [line.split('"')[1] for line in err.splitlines() if "fork_unsafe" in line]
+    assert warned == ["1 native thread (vips)", "1 native thread (rayon)"]

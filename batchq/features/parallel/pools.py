@@ -49,6 +49,9 @@ class MapPool(LocalPool):
         self._writer, self._notice_fd = writer, notice_fd
         self.app.job(name=self.options.handler, batch_claim=False)(lambda group: self.runner().run(group))
 
+    def _start_watching(self) -> None:
+        """The map's loop checks the master, and raises its failure."""
+
     @property
     def folder(self) -> str:
         """The temporary spool, which exists only inside the block."""
