@@ -222,14 +222,13 @@ def test_key_is_kept_until_the_deletion_of_its_file_is_synced(store, path):
     assert store._database.query("SELECT count(*) FROM mark") == [(3,)]
 
 
-def test_file_that_the_store_refuses_does_not_stop_the_others(store, path, clock):
+def test_file_that_the_store_refuses_does_not_stop_the_others(store, path, monkeypatch):
     put_file(path, "a.json", json.dumps({"job": "send", "queue": Q, "id": "a"}))
     put_file(path, "b.json", json.dumps({"job": "send", "queue": Q, "since": 0, "delay_ms": 2**41 - 2}))
     put_file(path, "c.json", json.dumps({"job": "send", "queue": Q, "id": "c"}))
-    # The store's clock is ahead of the drain's, so the second job is due later than it can represent.
-    assert DatabaseDrain(store, path, RetentionPeriods(), clock=ManualClock(store.now_ms() - 1000)).run() == Ingested(
-        2, 2, 1
-    )
+    # Lower only the store's limit, so that the second file is valid until its job is stored.
+    monkeypatch.setattr("batchq.spool.engine.insert.MAX_FIRE_MS", 2**41 - 3)
+    assert ingest(store) == Ingested(2, 2, 1)
     assert job_ids(store) == ["a", "c"]
     assert "the latest possible" in rejection_reasons(path)["b.json"]
 
