@@ -1,0 +1,56 @@
+"""Short look-ups before slow work, such as a webhook's secrets, which must hold few of Django's connections."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from batchq.core.forks import PerProcess
+from batchq.integrations import django
+
+T = TypeVar("T")
+
+#: How many async look-ups of a worker may query at once. asyncio has at most as many threads for synchronous ones.
+MAX_QUERYING = 32
+_turns = PerProcess(lambda: threading.Semaphore(MAX_QUERYING))
+
+
+class _QueryThread(ThreadPoolExecutor):
+    """Waits for a turn before its first query, so that a look-up without queries never waits."""
+
+    def __init__(self) -> None:
+        super().__init__(1, initializer=_turns.get().acquire)
+        self.is_used = False
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        self.is_used = True
+        return super().submit(function, *args, **kwargs)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        self.submit(_turns.get().release)
+        super().shutdown(wait, cancel_futures=cancel_futures)
+
+
+async def call_and_release(function: Callable[..., object], *args: object) -> Any:
+    """Like `call_from_loop`, but close the connections of async queries now, instead of when the job ends."""
+    if not django.is_loaded():
+        return await django.call_from_loop(function, *args)
+    from asgiref.sync import SyncToAsync
+
+    threads = SyncToAsync.context_to_thread_executor
+    if SyncToAsync.thread_sensitive_context.get(None) in threads:
+        # Middleware has made an async query, and may have prepared that connection, as for a tenant.
+        return await django.call_from_loop(function, *args)
+
+    async def call() -> Any:
+        context = SyncToAsync.thread_sensitive_context.get()
+        thread = threads[context] = _QueryThread()
+        try:
+            return await django.call_from_loop(function, *args)
+        finally:
+            if not thread.is_used:
+                del threads[context]
+
+    return await django.with_own_query_thread(call)
