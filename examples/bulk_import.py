@@ -44,7 +44,7 @@ class Worker:
     table: sqlite3.Connection
 
 
-@app.on_worker_start
+@app.on_worker_start(in_tests=False)  # A test sets Worker.table to its own database.
 def open_worker() -> None:
     Worker.table = open_table()
 

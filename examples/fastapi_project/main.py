@@ -1,16 +1,4 @@
-"""A FastAPI shop that sends a receipt and webhooks after an order is committed, and receives payments as webhooks.
-
-In this folder, with batchq and its `webhooks` extra installed:
-
-    pip install -r requirements.txt
-    alembic upgrade head
-    python -m shop.add_endpoint http://127.0.0.1:8765/hook         # optional: your receiver of webhooks
-    batchq start -n 8                                              # terminal 1
-    uvicorn main:web --port 8000                                   # terminal 2
-    curl --json '{"email": "ada@example.org"}' http://127.0.0.1:8000/orders
-
-After you edit .env or the code, run `batchq reload`. The jobs are in shop/jobs.py, and `pytest` runs the tests.
-"""
+"""The shop's web application. See README.md."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -210,8 +210,8 @@ def test_tables_equal_the_files_after_a_killed_worker_and_a_deployment(rig, page
         visitor.sees("Importing: 960 saved, 1 failed")
 
         tasks = folder / "stock/tasks.py"
-        assert "quantity: int)" in tasks.read_text()
-        tasks.write_text(tasks.read_text().replace("quantity: int)", "quantity: int, colour: str = '')"))
+        assert 'category: str = "")' in tasks.read_text()
+        tasks.write_text(tasks.read_text().replace('category: str = "")', 'category: str = "", colour: str = "")'))
         for pool in old:
             pool.send(signal.SIGTERM)
         for pool in old:

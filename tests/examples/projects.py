@@ -1,6 +1,5 @@
-"""Copies an example project, and runs the commands that its docstring shows."""
+"""Copies an example project, and runs the commands that its README shows."""
 
-import ast
 import shlex
 import shutil
 import socket
@@ -18,8 +17,7 @@ from tests.support.servers import die_with_parent, free_port
 from tests.support.waiting import DEADLINE_S, until
 
 EXAMPLES = ROOT / "examples"
-#: The file of each framework's project whose docstring has the commands.
-SHOPS = {"django_project": "manage.py", "flask_project": "worker.py", "fastapi_project": "main.py"}
+SHOPS = ("django_project", "flask_project", "fastapi_project")
 _PACKAGES = {
     "django_project": ("dj_database_url", "dotenv"),
     "flask_project": ("flask_migrate", "dotenv", "email_validator"),
@@ -41,9 +39,8 @@ class Project:
         self.batchq = "python manage.py batchq" if name == "django_project" else "batchq"
 
     def documented(self, *words):
-        """Return the one command in the docstring that has any of these words."""
-        docstring = ast.get_docstring(ast.parse((self.folder / SHOPS[self.name]).read_text()))
-        commands = [line for line in docstring.splitlines() if line.startswith("    ")]
+        """Return the one command in the README that has any of these words."""
+        commands = (self.folder / "README.md").read_text().split("```")[1].splitlines()
         [command] = [line for line in commands if any(word in line for word in words)]
         return command.partition("#")[0].strip()
 

@@ -44,3 +44,28 @@ def test_each_test_passes_alone(project):
     for name in names:
         assert "1 passed" in project.run(f"pytest -q {shlex.quote(name)}")
     assert real_data(project) == []
+
+
+TESTS_WITHOUT_A_HARNESS = """
+from django.test import TransactionTestCase
+from batchq.django import app
+
+class First(TransactionTestCase):
+    def test_enqueue(self):
+        self.assertEqual(app.enqueue("announce").status(), "pending")
+
+class Second(First):
+    def test_own_harness_is_empty(self):
+        with app.testing(schedules=False):
+            self.assertEqual(list(app.jobs()), [])
+            print("the tests ran")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["django_project", "uploads"])
+def test_djangos_test_command_stays_away_from_the_real_store(name, tmp_path):
+    project = Project(name, tmp_path)
+    project.append("test_old.py", TESTS_WITHOUT_A_HARNESS)
+    assert "the tests ran" in project.run("python manage.py test")
+    assert real_data(project) == []

@@ -18,7 +18,7 @@ app = App(settings.batchq_url, spool=BASE_DIR / "var" / "spool", timeout="30s")
 use_outbox(app, engine, Base.metadata)
 
 
-@app.on_worker_stop
+@app.on_worker_stop(in_tests=False)  # Tests have their own engine; see tests/conftest.py.
 async def close_database() -> None:
     await engine.dispose()
 

@@ -6,7 +6,7 @@ import pytest
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.utils import timezone
 
-from stock.models import Upload
+from stock.models import Category, Upload
 from stock.tasks import NOT_READ
 
 # Jobs wait for a commit, and without transaction=True a test never commits.
@@ -38,6 +38,19 @@ def test_customer_corrects_a_failed_row(client, customer, batchq_jobs):
     upload(client, "failed.xlsx", corrected.getvalue())
     batchq_jobs.run_pending()
     assert stock_of(customer) == {"A-100": 12, "A-200": 7}
+
+
+def test_customer_can_read_why_rows_failed(client, customer, batchq_jobs):
+    tools = Category.objects.create(name="Tools")
+    rows = b"SKU,Name,Quantity,Category\nA-1,Anvil,1,Tools\nA-2,Magnet,1,Tols\n,Seed,1,\nA-1,Anvil,5,\n"
+    page = upload(client, "products.csv", rows)
+    batchq_jobs.run_pending()
+    assert list(customer.product_set.values_list("quantity", "category")) == [(5, tools.pk)]
+    _, *failed = openpyxl.load_workbook(BytesIO(client.get(f"{page}/failed.xlsx").getvalue())).active.values
+    assert [row[1] for row in failed] == [
+        'Dead: There is no category "Tols".',
+        "Dead: SKU: This field cannot be blank.",
+    ]
 
 
 def test_double_click_makes_one_upload(client, customer, batchq_jobs):

@@ -5,10 +5,11 @@ from django.core.management import BaseCommand, call_command
 from django.db import connection
 
 from batchq.django import app
+from stock.models import Category
 
 
 class Command(BaseCommand):
-    help = "Create the database and two customers, and run the site with a pool of workers."
+    help = "Create the database, two customers and three categories, and run the site with a pool of workers."
 
     def add_arguments(self, parser):
         parser.add_argument("--port", type=int, default=8000)
@@ -23,6 +24,8 @@ class Command(BaseCommand):
         for name in ("acme", "initech"):
             if not User.objects.filter(username=name).exists():
                 User.objects.create_user(name, password="demo")
+        for name in ("Garden", "Tools", "Toys"):
+            Category.objects.get_or_create(name=name)
         connection.close()
         with app.pool(workers, isolated=False, wait=False) if workers else nullcontext():
             call_command("runserver", f"127.0.0.1:{port}", use_reloader=False)

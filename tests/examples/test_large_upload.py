@@ -1,0 +1,59 @@
+"""Eight workers import a customer's file into a copy of examples/uploads."""
+
+import json
+
+import pytest
+
+from tests.examples.projects import Project
+
+pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(300)]
+
+UPLOAD = """
+from django.contrib.auth.models import User
+from django.core.files import File
+from django.core.management import call_command
+from stock.models import Category
+from stock.views import save_upload
+
+call_command("migrate")
+call_command("migrate", run_syncdb=True)
+Category.objects.create(name="Tools")
+save_upload(User.objects.create_user("acme"), File(open("stock.csv", "rb")), "token")
+"""
+REPORT = """
+import json
+from batchq.django import app
+from stock.models import Product, Upload
+
+upload = Upload.objects.get()
+failed = [row[3:] for row in app.get_import(upload.name, **upload.owner).failed().rows]
+print(json.dumps([list(Product.objects.values_list("sku", "name", "quantity", "category__name")), failed]))
+"""
+POSTGRESQL = """
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": %r, "CONN_MAX_AGE": 60}}
+"""
+#: The position and the value of each kind of bad cell.
+FAULTS = [(0, ""), (1, "x" * 201), (2, "many"), (2, -1), (2, 10**12), (3, "Tols")]
+
+
+@pytest.mark.parametrize("database", ["sqlite", "postgresql"])
+def test_only_the_bad_rows_fail(database, tmp_path, request):
+    project = Project("uploads", tmp_path)
+    if database == "postgresql":
+        postgres = request.getfixturevalue("postgres")
+        project.env |= postgres.env
+        project.append("settings.py", POSTGRESQL % postgres.name)
+    rows = [[f"SKU-{number:04}", f"Anvil {number}", number, "Tools"] for number in range(3000)]
+    bad = rows[50::100]
+    for row, (place, value) in zip(bad, FAULTS * 5, strict=True):
+        row[place] = value
+    project.append("stock.csv", "SKU,Name,Quantity,Category\n")
+    project.append("stock.csv", "".join(",".join(map(str, row)) + "\n" for row in rows))
+    project.append("upload.py", UPLOAD)
+    project.append("report.py", REPORT)
+
+    project.run("python manage.py shell -c 'import upload'")
+    project.run("python manage.py batchq start -n 8 --burst")
+    saved, failed = json.loads(project.run("python manage.py shell -v 0 -c 'import report'"))
+    assert sorted(saved) == [row for row in rows if row not in bad]
+    assert sorted(failed) == sorted(list(map(str, row)) for row in bad)
