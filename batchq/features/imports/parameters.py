@@ -12,12 +12,13 @@ from inspect import Parameter, Signature, unwrap
 from typing import Any, NamedTuple
 
 from batchq.core.arity import Arity, is_decorated, signature_of
+from batchq.core.functions import awaited
 from batchq.core.registry import HandlerSpec
 from batchq.features.imports.annotations import allowed_classes, may_be_structure
 
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 #: Identifies the wrappers that contextlib makes, as for `@transaction.atomic`. They pass their arguments on unchanged.
-_CONTEXT_WRAPPERS = [decorator()(print).__code__ for decorator in (ContextDecorator, AsyncContextDecorator)]
+_CONTEXT_WRAPPERS = (ContextDecorator()(print).__code__, AsyncContextDecorator()(awaited).__code__)
 
 
 def arity_of(signature: Signature, name: str) -> Arity:
