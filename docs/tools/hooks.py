@@ -54,6 +54,15 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str
     return re.sub(r"\]\((\.\./[^)]+)\)", lead, markdown)
 
 
+def on_page_content(html: str, page: Any, config: Any, files: Files) -> str:
+    """Mark the flags in inline code, because a browser would break a line after any of their hyphens."""
+
+    def mark_flags(code: re.Match[str]) -> str:
+        return re.sub(r"(?<=[ >])--?\w[\w-]*", r'<span class="flag">\g<0></span>', code[0])
+
+    return re.sub(r"<code>[^<\n]+</code>", mark_flags, html)
+
+
 def _from_top(page: Any) -> Any:
     def lead(match: re.Match[str]) -> str:
         target, hash_, anchor = match[1].partition("#")
