@@ -26,7 +26,7 @@ def on_files(files: Files, config: Any) -> Files:
         files.append(File.generated(config, page, content=(ROOT / source.removeprefix("../")).read_text("utf-8")))
     for folder in ("deploy", "examples"):
         for path in sorted((ROOT / folder).rglob("*")):
-            if path.is_file() and (path.parent.name == folder or path.suffix == ".py"):
+            if path.is_file() and (path.parent.name == folder or path.suffix in (".py", ".md")):
                 files.append(File.generated(config, str(path.relative_to(ROOT)), content=path.read_bytes()))
     return files
 
@@ -41,9 +41,11 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str
             return f"]({up}{_ELSEWHERE[target]}{hash_}{anchor})"
         if target.startswith(("../deploy", "../examples")):
             name = target.removeprefix("../").rstrip("/")
-            # A directory has no page, so link to its first Python file. The site lacks the others.
+            # A directory has no page, so link to its README or its first Python file.
             path = ROOT / name
-            if path.is_dir():
+            if (path / "README.md").is_file():
+                name = f"{name}/README.md"
+            elif path.is_dir():
                 name = f"{name}/{min(path.glob('*.py')).name}"
             return f"]({up}{name})"
         return match[0]
