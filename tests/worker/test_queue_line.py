@@ -100,6 +100,19 @@ def test_one_check_travels_with_a_claim_and_serves_every_worker(app, start, cloc
     assert trips == [3, 0]
 
 
+def test_many_queues_slow_down_the_checks_of_each_worker_but_not_of_the_pool(app, start, clock, monkeypatch):
+    monkeypatch.setattr("batchq.worker.feeder.MAX_ATTACHED_QUEUES", 1)
+    monkeypatch.setattr("batchq.worker.feeder.CHECK_PER_QUEUE_S", 10)
+    one, other = start("ab"), start("ab")
+    make_busy(app, one, "a")
+    make_busy(app, other, "a")
+    clock.now += 30
+    assert run_job(one) == "a"
+    fill(app, "b")
+    clock.now += LONG_JOB_S
+    assert [run_job(one), run_job(other)] == ["a", "b"]
+
+
 @on_both_stores
 def test_workers_take_the_waiting_queues_in_turn(app, start, clock):
     feeders = [start("abcd") for _ in range(6)]
