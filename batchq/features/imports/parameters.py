@@ -6,7 +6,7 @@ or columns than before, which would shift its chunks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Container
 from contextlib import AsyncContextDecorator, ContextDecorator
 from inspect import Parameter, Signature, unwrap
 from typing import Any, NamedTuple
@@ -53,19 +53,25 @@ def _parameters_except(signature: Signature, names: Container[str]) -> list[Para
     return [one for one in signature.parameters.values() if one.name not in names]
 
 
-def _has_only_context_decorators(function: Callable[..., Any]) -> bool:
+def _has_only_context_decorators(handler: HandlerSpec) -> bool:
+    function = handler.signature or handler.function
     inner = unwrap(function, stop=lambda one: getattr(one, "__code__", None) not in _CONTEXT_WRAPPERS)
     return inner is not function and not is_decorated(inner)
 
 
 class Parameters:
-    def __init__(self, handler: HandlerSpec | None, recorded: dict[str, str] | None = None) -> None:
-        """`recorded` is the `shape` with which the import began."""
+    def __init__(
+        self, handler: HandlerSpec | None, recorded: dict[str, str] | None = None, *, may_be_renamed: bool = False
+    ) -> None:
+        """`recorded` is the `shape` with which the import began.
+
+        With `may_be_renamed`, middleware can replace the arguments, so it may expect the names in the file.
+        """
         self.arity, found, self.added = _visible_signature(handler, recorded)
         self._handler = handler
         #: Decides whether columns fit as they are. Only `arity` refuses rows, since middleware may add arguments.
         self.matching_arity = self.arity
-        if handler is not None and self.arity and _has_only_context_decorators(handler.signature or handler.function):
+        if handler is not None and self.arity and not may_be_renamed and _has_only_context_decorators(handler):
             self.matching_arity = arity_of(Signature(found), handler.name)
         self._required = [one.name for one in found if one.kind in _NAMED and one.default is one.empty]
         self.names = [one.name for one in found if one.kind in _NAMED]

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, contextmanager
 
 import pytest
 
-from batchq import App
+from batchq import App, Middleware
 
 
 @contextmanager
@@ -20,9 +20,11 @@ async def async_atomic():
 
 @pytest.fixture
 def load(tmp_path):
-    def load(function, text="SKU,In stock\nA-1,4\n", name="stock.csv"):
+    def load(function, text="SKU,In stock\nA-1,4\n", name="stock.csv", middleware=None):
         (tmp_path / name).write_text(text)
         app = App(spool=tmp_path / "spool")
+        if middleware:
+            app.add_middleware(middleware)
         handler = app.job(function)
         with app.testing(raises=True) as jobs:
             app.import_file(tmp_path / name, handler, types="handler")
@@ -73,3 +75,23 @@ def test_another_decorator_gets_the_names_in_the_file(load):
 
     load(wrapper)
     assert saved == ["A-1"]
+
+
+def test_only_middleware_that_wraps_calls_gets_the_names_in_the_file(load):
+    saved = []
+
+    class Translates(Middleware):
+        def call(self, call_next, invocation):
+            return call_next(invocation._replace(kwargs={"sku": invocation.kwargs["SKU"]}))
+
+    class Observes(Middleware):
+        def around_run(self, invocation):
+            return atomic()
+
+    @atomic()
+    def save(sku: str):
+        saved.append(sku)
+
+    load(save, middleware=Translates())
+    load(save, "SKU\nB-2\n", middleware=Observes())
+    assert saved == ["A-1", "B-2"]
