@@ -18,7 +18,11 @@ _turns = PerProcess(lambda: threading.Semaphore(MAX_QUERYING))
 
 
 class _QueryThread(ThreadPoolExecutor):
-    """Waits for a turn before its first query, so that a look-up without queries never waits."""
+    """Waits for a turn before its first query, so that a look-up without queries never waits.
+
+    The turn lasts until the thread has closed its connections. A semaphore around the look-up would end it at a
+    timeout, while the query still runs, so a locked table could take all of the database's connections.
+    """
 
     def __init__(self) -> None:
         super().__init__(1, initializer=_turns.get().acquire)
