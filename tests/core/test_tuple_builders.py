@@ -3,6 +3,7 @@
 from batchq.core.attempt import Prepared, prepare_plain
 from batchq.features.imports.readers.rows import Row, new_row
 from batchq.job import Claim, Completed, NewJob, completed_without_result, new_claim, new_job
+from batchq.stores.redis.codec import options_of
 
 CLAIM = Claim(queue="mail", id="a", token=3, row=b"{}")
 
@@ -36,3 +37,7 @@ def test_prepare_plain():
 
 def test_new_row():
     assert_same(new_row((4, ["x"], [b"x"])), Row(line=4, value=["x"], raw=[b"x"]))
+
+
+def test_redis_gets_every_option_of_a_new_job():
+    assert {"id", "row", *options_of(NewJob(*NewJob._fields))} == set(NewJob._fields)
