@@ -115,6 +115,12 @@ def test_fleet_benchmark_counts_commands_in_every_row(tmp_path):
     assert all(re.search(r" [1-9][\d,]* commands", row) for row in rows), rows
 
 
+@pytest.mark.process
+@pytest.mark.slow
+def test_idle_benchmark_counts_commands_with_and_without_delayed_jobs(tmp_path):
+    assert sum("commands a second" in line for line in smoke("idle_queues", tmp_path)) == 2
+
+
 @pytest.mark.slow
 def test_comparison_reports_every_figure_for_batchq(tmp_path: Path) -> None:
     """The other queues are not installed in the test environment."""
