@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from hashlib import sha256
 from typing import NamedTuple
 
 from batchq import log
@@ -58,6 +59,9 @@ class ItemClasses:
             self._warn(name, _KEPT)
         else:
             self._warn(name, _CHANGED)
+            if digest == before.saved_as:
+                # An edit was undone, and the edited code has also saved results under this digest.
+                saved_as = sha256(f"{before.latest} {digest}".encode()).hexdigest()
         self._classes[name] = ClassDigests(digest, saved_as)
         if self._classes[name] != before:
             self._save(self._classes)

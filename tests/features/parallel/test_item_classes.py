@@ -103,3 +103,10 @@ def test_error_mentions_the_values_that_are_bound_to_the_function(run):
     run(1, "7", "functools.partial(max, PRICE)")
     with pytest.raises(ConfigError, match="a change to the function or a value bound to it"):
         run(2, "7", "functools.partial(max, PRICE)")
+
+
+def test_undoing_an_edit_does_not_reuse_the_results_of_the_edited_class(run):
+    items = "Order(), Order()"
+    run(1)
+    assert run(2, items, keep=True) == [1, 2]
+    assert run(1, items) == [1, 1]
