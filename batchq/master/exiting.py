@@ -17,8 +17,6 @@ from batchq.system import inherited_files
 
 #: The time limits for all exit functions together, and for the flush that follows them.
 FUNCTIONS_S, FLUSH_S = 3.0, 2.0
-#: The time limit for sending the last messages to multiprocessing's queues.
-QUEUES_S = 3.0
 
 
 class ChildExit:
@@ -46,7 +44,8 @@ class ChildExit:
             if os.getpid() == self._pid:
                 # The alarm ends a process whose timer thread is blocked, for example by C code that holds the GIL.
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)
-                signal.setitimer(signal.ITIMER_REAL, 2 * (FUNCTIONS_S + FLUSH_S) + QUEUES_S)
+                queues_s = multiprocessing.SEND_S + multiprocessing.WRITE_S
+                signal.setitimer(signal.ITIMER_REAL, 2 * (FUNCTIONS_S + FLUSH_S) + queues_s)
                 timer = threading.Timer(FUNCTIONS_S, self._finish, kwargs={"timed_out": True})
                 timer.daemon = True
                 timer.start()
@@ -65,8 +64,7 @@ class ChildExit:
             inherited_files.finish_outputs()
             _flush_streams()
             # This comes last, because the other steps may log through such a queue.
-            if not multiprocessing.flush(QUEUES_S):
-                log.event("warning", "exit_timed_out", pid=self._pid, step="multiprocessing")
+            multiprocessing.flush()
         finally:
             os._exit(self._code)
 

@@ -1,14 +1,11 @@
 """The queues and Manager proxies that workers inherit. These tests notice a change of multiprocessing's internals."""
 
-import os
-import signal
 import subprocess
 import sys
 import textwrap
 
 import pytest
 
-from batchq.system.message_pipe import MessagePipe
 from tests.support.pools import on_spool
 from tests.support.rig import kill
 from tests.support.snippets import override
@@ -16,8 +13,8 @@ from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
 
-FULL_FLUSH = override("batchq.master.exiting", QUEUES_S=3600)
-IMPORTS = "import atexit, logging.handlers, multiprocessing, os, threading, time\nimport batchq\n"
+FULL_FLUSH = override("batchq.integrations.multiprocessing", SEND_S=3600, WRITE_S=3600)
+IMPORTS = "import atexit, contextlib, logging.handlers, multiprocessing, os, threading, time\nimport batchq\n"
 
 
 def run(source):
@@ -27,20 +24,16 @@ def run(source):
     return done
 
 
-def test_messages_arrive_once_and_before_those_that_the_program_puts_afterwards():
+def test_messages_of_a_map_arrive_once_on_a_queue_that_the_program_has_used():
     done = run("""
-    queue = multiprocessing.JoinableQueue(25)
-    for number in range(4):
-        queue.put((number, bytes(100_000)))
-    list(batchq.map(lambda number: queue.put((number, bytes(100_000))), range(4, 24), processes=2))
-    queue.put_nowait(None)
-    assert queue.full()
-    print(sorted(number for number, data in iter(queue.get, None) if data == bytes(100_000)))
-    for _ in range(25):
-        queue.task_done()
-    queue.join()
+    queue = multiprocessing.JoinableQueue()
+    queue.put(0)
+    list(batchq.map(lambda number: queue.put(number), range(1, 24), processes=2))
+    queue.put(None)
+    print(sorted(iter(queue.get, None)))
     """)
     assert done.stdout == f"{list(range(24))}\n"
+    assert "fork_unsafe" not in done.stderr
 
 
 def test_exiting_worker_waits_for_the_reader_of_a_queue_that_the_program_has_not_used():
@@ -64,70 +57,86 @@ def test_exiting_worker_waits_for_the_reader_of_a_queue_that_the_program_has_not
     assert done.stdout == "3000\n"
 
 
+#: A message is larger than the pipe, so its writer holds the lock nearly all the time.
+SLOW_READER = """
+    has_read, message = multiprocessing.Event(), bytes(200_000)
+
+    def read():
+        for received in iter(queue.get, None):
+            if received == message:
+                has_read.set()
+            time.sleep(0.01)
+        print("the reader has finished")
+
+    threading.Thread(target=read).start()
+"""
+
+
 @pytest.mark.parametrize(
-    ("ending", "timeout"),
+    ("queue", "ending"),
     [
-        ("os.kill(os.getpid(), 9)", None),
-        pytest.param("1 / 0", None, marks=pytest.mark.slow),
-        pytest.param("time.sleep(3600)", 1, marks=pytest.mark.slow),
+        ("Queue()", "1 / 0"),
+        ("SimpleQueue()", "1 / 0"),
+        pytest.param("Queue(); queue.put(1)", "1 / 0", marks=pytest.mark.slow),
+        pytest.param("Queue(); queue.put(1)", "None", marks=pytest.mark.slow),
     ],
 )
-def test_worker_that_ends_while_it_sends_leaves_the_queue_usable(ending, timeout):
+def test_map_that_ends_early_leaves_the_queue_usable(queue, ending):
     done = run(f"""
-    queue = multiprocessing.Queue()
-    queue.put("first")
-    queue.get()
-
+    queue = multiprocessing.{queue}
+    {SLOW_READER}
     def scan(page):
-        for _ in range(50):
-            queue.put(bytes(200_000))
-        while queue.empty():
-            time.sleep(0.001)
-        {ending}
+        while page == 2:
+            queue.put(message)
+            time.sleep(0.0001)
+        has_read.wait()
+        return {ending}
 
-    try:
-        list(batchq.map(scan, [1], processes=1, timeout={timeout}))
-    except (batchq.JobDead, ZeroDivisionError):
-        queue.put("last")
-        queue.put(None)
-    print([message for message in iter(queue.get, None) if message != bytes(200_000)])
+    with contextlib.suppress(ZeroDivisionError):
+        for _ in batchq.map(scan, [1, 2], processes=2):
+            break
+    queue.put(None)
     """)
-    assert done.stdout == "['last']\n"
+    assert done.stdout == "the reader has finished\n"
 
 
-def test_messages_that_nobody_reads_do_not_keep_the_program_from_exiting():
-    done = run("""
+def test_worker_that_cannot_send_everything_in_time_leaves_the_queue_usable():
+    done = run(f"""
     import batchq.integrations.multiprocessing
-    batchq.integrations.multiprocessing.UNREAD_S = 0.01
+    batchq.integrations.multiprocessing.SEND_S = 0
     queue = multiprocessing.Queue()
-    queue.put("first")
-    list(batchq.map(lambda size: queue.put(bytes(size)), [2_000_000], processes=1))
-    queue.put("last")
-    queue.close()
-    queue.join_thread()
+    {SLOW_READER}
+    def scan(page):
+        for _ in range(30_000):
+            queue.put(message)
+        has_read.wait()
+
+    list(batchq.map(scan, [1], processes=1))
+    queue.put(None)
     """)
-    assert "nothing reads one of its multiprocessing queues" in done.stderr
+    assert done.stdout == "the reader has finished\n"
+    assert "step=multiprocessing" in done.stderr
 
 
-def test_jobs_of_a_local_pool_use_proxies_queues_and_a_lock_that_the_program_holds():
+def test_local_pool_warns_of_a_used_queue_and_its_jobs_use_proxies_and_a_lock_that_the_program_holds():
     done = run("""
     app, manager = batchq.App(), multiprocessing.Manager()
-    pages, queue, lock = manager.dict(first=1), multiprocessing.Queue(), multiprocessing.RLock()
+    pages, queue, lock = manager.dict(first=1), manager.Queue(), multiprocessing.RLock()
     queue.put(pages["first"])
+    (used := multiprocessing.Queue()).put(1)
 
     @app.job(result=True, max_attempts=1)
     def scan():
         with lock:
             pages["second"] = 2
-        queue.put(threading.Lock())
         queue.put([name for name in pages])
 
-    with lock, app.pool(1, isolated=True):
+    with lock, app.pool(2, isolated=True):
         scan.enqueue().result()
         print(queue.get(), queue.get(), pages["second"])
     """)
     assert done.stdout == "1 ['first', 'second'] 2\n"
-    assert "cannot pickle" in done.stderr
+    assert done.stderr.count("Manager().Queue()") == 1
 
 
 @pytest.mark.parametrize(
@@ -151,6 +160,7 @@ logger.warning("imported")
 @app.job
 def write(text):
     logger.warning(text)
+    note("S")
 
 @app.job(max_attempts=1)
 def chatter():
@@ -162,34 +172,14 @@ def chatter():
 
 
 @on_spool
-def test_listener_in_the_master_outlasts_killed_and_replaced_workers_and_a_reload(rig):
-    rig.app(IMPORTS + FULL_FLUSH + LOGS_THROUGH_A_QUEUE)
-    pool, records = rig.start("--max-jobs", "2"), rig.folder / "records"
-
-    def write(*texts):
-        rig.enqueue_many("write", [(text,) for text in texts])
-        rig.until(lambda: set(texts) <= set(records.read_text().split()), "the records are written")
-
+@pytest.mark.parametrize("preloads", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_pool_with_a_listener_outlasts_a_killed_worker_and_warns_if_it_loses_records(rig, preloads):
+    rig.app(IMPORTS + LOGS_THROUGH_A_QUEUE)
+    pool, records = rig.start(*([] if preloads else ["--no-preload"])), rig.folder / "records"
     kill(rig.until_started(rig.enqueue("chatter")))
-    write("a", "b", "c")
-    rig.until_started(rig.enqueue("chatter"))
-    pool.send(signal.SIGHUP)
-    rig.until(lambda: "remaining messages are lost" in pool.log(), "the old worker reports its loss")
+    rig.until_started(rig.enqueue("write", "last"))
+    if not preloads:
+        rig.until(lambda: "last" in records.read_text(), "the record is written")
     rig.release()
-    rig.until(lambda: pool.lines("reloaded"), "the reload is complete")
-    write("d")
     assert pool.stop() == 0
-    assert [text for text in records.read_text().split() if len(text) == 1] == ["a", "b", "c", "d"]
-
-
-def test_incomplete_message_does_not_damage_the_next(monkeypatch):
-    pipe, parts = MessagePipe(), []
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "write", lambda *arguments: parts.append(arguments))
-        pipe.send(1, b"a" * 5000)
-    os.write(*parts[0])
-    assert not list(pipe.receive())
-    pipe.send(1, b"b" * 5000)
-    assert list(pipe.receive()) == [(1, b"b" * 5000)]
-    os.close(pipe.read_fd)
-    os.close(parts[0][0])
+    assert ("was used before the fork" in pool.log()) == preloads

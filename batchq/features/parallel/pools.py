@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import socket
 from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from batchq.app import App
 from batchq.core.durations import Duration
 from batchq.features.parallel.journal import GroupRunner
+from batchq.integrations import multiprocessing
 from batchq.master.local_pool import LocalPool
 from batchq.system import inherited_files
 
@@ -48,6 +50,15 @@ class MapPool(LocalPool):
     def define(self, writer: ResultWriter | None, notice_fd: int) -> None:
         self._writer, self._notice_fd = writer, notice_fd
         self.app.job(name=self.options.handler, batch_claim=False)(lambda group: self.runner().run(group))
+
+    def _launch(self, channel: socket.socket) -> None:
+        self._callers_queues = multiprocessing.find_queues()
+        super()._launch(channel)
+        self._callers_queues.clear()
+
+    def _detach(self) -> None:
+        super()._detach()
+        multiprocessing.share_queues(self._callers_queues)
 
     def _start_watching(self) -> None:
         """The map's loop checks the master, and raises its failure."""
