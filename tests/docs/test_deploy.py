@@ -59,11 +59,13 @@ def test_systemd_unit_matches_the_defaults_and_the_docs() -> None:
     assert start.split()[1:4] == ["-m", "batchq", "start"]
     assert f"PWD={keys['Service.WorkingDirectory'][0]}" in keys["Service.Environment"]
     assert reload.split()[1] == "reload"
-    explained = re.findall(r"^\| `(\w+)=([^`]*)` \|", (DEPLOY.parent / "docs" / "deploy.md").read_text(), re.MULTILINE)
+    page = (DEPLOY.parent / "docs" / "reference" / "workers.md").read_text()
+    section = page.partition("### The systemd unit")[2].partition("\n## ")[0]
+    explained = re.findall(r"^\| `(\w+)=([^`]*)` \|", section, re.MULTILINE)
     assert len(explained) > 5
     for key, value in explained:
         [actual] = keys[f"Service.{key}"]
-        assert actual == value or value.startswith("..."), f"{key}: {actual}, and docs/deploy.md says {value}"
+        assert actual == value or value.startswith("..."), f"{key}: {actual}, and the reference says {value}"
 
 
 @pytest.mark.process
