@@ -2,10 +2,12 @@
 
 import asyncio
 import threading
+import warnings
 
 import pytest
 
 from batchq import App, QueueFull
+from batchq.client import uncommitted
 from tests.support.dependencies import require
 
 
@@ -140,6 +142,7 @@ def discarded(caplog):
     return [record.batchq for record in caplog.records if record.getMessage().startswith("commit_missing")]
 
 
+@pytest.mark.filterwarnings("ignore:No commit followed")
 def test_closing_without_a_commit_logs_every_job(app, later, session, caplog):
     refs = []
     for _ in range(2):
@@ -150,6 +153,7 @@ def test_closing_without_a_commit_logs_every_job(app, later, session, caplog):
     assert enqueued(app) == []
 
 
+@pytest.mark.filterwarnings("ignore:No commit followed")
 def test_closing_an_async_session_without_a_commit_warns(app, later, caplog):
     from sqlalchemy.ext.asyncio import AsyncSession
 
@@ -160,6 +164,24 @@ def test_closing_an_async_session_without_a_commit_warns(app, later, caplog):
 
     asyncio.run(request())
     assert [event["handler"] for event in discarded(caplog)] == ["record"]
+
+
+@pytest.mark.parametrize(
+    ("action", "level", "shown"),
+    [("always", "WARNING", 1), ("error", "WARNING", 1), ("ignore", "WARNING", 0), ("always", "ERROR", 0)],
+)
+def test_first_discarded_job_of_a_line_is_also_a_python_warning(later, session, caplog, action, level, shown):
+    """A log handler such as Flask-DebugToolbar's keeps the event from the console."""
+    uncommitted.warn_once.cache_clear()
+    caplog.set_level(level, "batchq")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("ignore")
+        warnings.simplefilter(action, RuntimeWarning)
+        for _ in range(2):
+            session.commit()
+            later(session, "too late")
+            session.close()
+    assert [one.filename for one in caught if "a job of record was not" in str(one.message)] == [__file__] * shown
 
 
 def test_a_request_that_ends_before_its_commit_does_not_warn(app, later, session, caplog):
