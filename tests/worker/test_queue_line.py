@@ -100,6 +100,18 @@ def test_one_check_travels_with_a_claim_and_serves_every_worker(app, start, cloc
     assert trips == [3, 0]
 
 
+def test_claim_with_a_check_is_repeated_if_it_overtakes_the_acknowledgement(app, start, redis_server):
+    feeder = start("ab")
+    fill(app, "a", 2)
+    fill(app, "b")
+    redis_server.client.script_flush()
+    # This loads only the script that claims.
+    [first] = app.store.claim("a", feeder.id, 1, 0).claims
+    reply, found = app.store.exchange_across("a", feeder.id, [Completed(first)], (), "a", 1, 0, ["b"])
+    assert (len(reply.claimed.claims), found) == (1, ["b"])
+    assert app.store.stats("a").totals["completed"] == 1
+
+
 def test_many_queues_slow_down_the_checks_of_each_worker_but_not_of_the_pool(app, start, clock, monkeypatch):
     monkeypatch.setattr("batchq.worker.feeder.MAX_ATTACHED_QUEUES", 1)
     monkeypatch.setattr("batchq.worker.feeder.CHECK_PER_QUEUE_S", 10)
