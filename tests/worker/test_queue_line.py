@@ -15,6 +15,7 @@ from batchq.system.pipes import wait_for
 from batchq.worker.feeder import Feeder
 from batchq.worker.prefetch import QueueOrder
 from batchq.worker.runner import Runner
+from tests.support.dependencies import require
 from tests.support.operations import put
 from tests.support.seeds import asked_seeds
 from tests.support.waiting import DEADLINE_S
@@ -233,3 +234,24 @@ def test_every_job_runs_once_although_the_line_is_wrong(app, start, clock, seed)
     del served[None]
     assert served == sent
     assert {queue: app.store.stats(queue).totals["completed"] for queue in sent} == sent
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("clock", [None], ids=["real clock"])
+def test_handler_that_freezes_time_does_not_end_the_checks(app, start, monkeypatch):
+    """A concurrent worker claims while its handlers run."""
+    require("freezegun")
+    from freezegun import freeze_time
+
+    monkeypatch.setattr("batchq.worker.feeder.POLL_PER_QUEUE_S", 3600)
+    for interval in ("CHECK_S", "MAX_CHECK_S", "CHECK_PER_QUEUE_S"):
+        monkeypatch.setattr(f"batchq.worker.feeder.{interval}", 0)
+    frozen, other = start("abc"), start("abc")
+    make_busy(app, frozen, "a")
+    make_busy(app, other, "a")
+    with freeze_time("2024-01-31"):
+        assert [run_job(frozen), run_job(frozen)] == ["a", "a"]
+    for feeder in (other, frozen):
+        fill(app, "c")
+        assert run_job(feeder) == "c"
+        assert [run_job(feeder) for _ in range(3)] == ["a"] * 3
