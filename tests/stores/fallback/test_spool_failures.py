@@ -378,13 +378,13 @@ def test_delays_count_from_the_call_across_an_outage_with_clock_skew(
     server = serve(*DURABLE)
     rig = rig_on(server)
     rig.app(APP)
-    host = {**WallClock(rig.folder, 7200).env(), "BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "50ms"}
+    host = {**WallClock(rig.folder, 7200).env(), "BATCHQ_FALLBACK_EPHEMERAL": "1"}
     server.kill()
     enqueued_at: dict[str, float] = {}
 
     def spool_job(*args: str) -> str:
         began = time.time()
-        job = call(rig, "enqueue", "work", *args, **host).ended(0).out.strip()
+        job = call(rig, "enqueue", "work", *args, BATCHQ_ENQUEUE_TIMEOUT="50ms", **host).ended(0).out.strip()
         enqueued_at[job] = began
         return job
 
