@@ -4,7 +4,7 @@ import enum
 import functools
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Annotated
+from typing import Annotated, Literal
 from uuid import UUID
 
 from pydantic import AfterValidator, PositiveFloat, PositiveInt
@@ -23,7 +23,7 @@ def with_database(function):
 
 
 NAMES = {one.__name__: one for one in (Color, Decimal, UUID, date, datetime, with_database)}
-NAMES |= {"Cents": Cents, "Amount": Amount}
+NAMES |= {"Cents": Cents, "Amount": Amount, "Literal": Literal}
 
 
 class Shop:

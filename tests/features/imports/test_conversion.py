@@ -38,7 +38,13 @@ def test_row_is_stored_as_an_enqueue_stores_its_values(shop):
     [
         ("bool", "maybe", "column Value: expected true or false, yes or no, 1 or 0, found 'maybe'"),
         ("bool", "", "column Value: expected true or false, yes or no, 1 or 0, found ''"),
-        ("Color", "green", "column Value: Invalid enum value 'green'"),
+        ("Color", "green", "column Value: Invalid enum value 'green'. Use one of: 'red', 'blue'"),
+        ("Literal['kg', 'lb'] | None", "KG", "column Value: Invalid enum value 'KG'. Use one of: 'kg', 'lb'"),
+        (
+            "Literal[*range(11)]",
+            "11",
+            "column Value: Invalid enum value 11, found '11'. Use one of: 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, …",
+        ),
         ("UUID", "7", "column Value: Invalid UUID, found '7'"),
         ("list[date]", "[1]", "column Value[0]: Expected `date`, got `int`"),
         ("float | bool", "1.200", "column Value: '1.200' can be read in more than one way. Write it like 1200 or 1.2"),
