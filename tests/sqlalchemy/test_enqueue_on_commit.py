@@ -102,6 +102,17 @@ def test_refused_job_raises_without_affecting_other_jobs_or_the_session(app, lat
     assert enqueued(app) == ["kept", "next"]
 
 
+def test_note_on_the_error_of_an_inline_handler_is_true(app, session):
+    from batchq.sqlalchemy import enqueue_on_commit
+
+    divide = app.job(name="divide")(lambda number: 1 / number)
+    with app.testing(inline=True, raises=True):
+        with pytest.raises(ZeroDivisionError) as caught, session.begin():
+            enqueue_on_commit(session, divide, 0)
+        assert [job.state for job in app.jobs()] == ["delayed"]
+    assert caught.value.__notes__ == ["The transaction was committed, but 1 of 1 calls to enqueue raised an exception."]
+
+
 @pytest.mark.parametrize("as_in_an_event", [False, True])
 def test_an_async_commit_enqueues_outside_the_event_loop(app, later, monkeypatch, as_in_an_event):
     from sqlalchemy.ext.asyncio import AsyncSession

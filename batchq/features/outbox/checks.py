@@ -30,7 +30,7 @@ def problems_of(status: OutboxStatus) -> Iterator[Finding]:
         yield problem(f"{outbox} cannot be read: {status.error}", "check the database, and run its migrations")
     if status.lag_ms >= STALE_MS:
         text = f"{outbox} has {plural(status.waiting, 'job')} waiting, the oldest for {span(status.lag_ms)}"
-        advice = "start a pool of this app, or look for `outbox_blocked` in its log"
+        advice = "if the store is up, start a pool of this app, or look for `outbox_blocked` in its log"
         yield problem(text, advice, age_ms=status.lag_ms)
     if status.failed:
         text = f"{outbox} has {plural(status.failed, 'invalid row')} that cannot be enqueued"

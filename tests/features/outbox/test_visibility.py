@@ -160,4 +160,5 @@ def test_the_overview_and_status_start_with_a_stuck_outbox(shop, command, monkey
     shop.execute(shop.table.update().values(created_ms=1))
     for output in (client.get("/").text, command("status").splitlines()[0]):
         assert "shop.db has 2 jobs waiting, the oldest for" in output
+        assert "the store is up" in output
     assert client.get("/overview.json").json()["outbox"][0]["waiting"] == 2
