@@ -2,7 +2,7 @@
 
 import enum
 import functools
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Literal
 from uuid import UUID
@@ -22,7 +22,7 @@ def with_database(function):
     return functools.wraps(function)(lambda *args, **kwargs: function("database", *args, **kwargs))
 
 
-NAMES = {one.__name__: one for one in (Color, Decimal, UUID, date, datetime, with_database)}
+NAMES = {one.__name__: one for one in (Color, Decimal, UUID, date, datetime, timedelta, with_database)}
 NAMES |= {"Cents": Cents, "Amount": Amount, "Literal": Literal}
 
 
