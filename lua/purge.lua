@@ -12,7 +12,7 @@ local delayed, finish, ready = require('delayed'), require('finish'), require('r
 local state, ids = ARGV[1], {unpack(ARGV, 3)}
 local ended_key = ({dead = K.dead, completed = K.completed})[state]
 
-finish.check()
+local in_use = finish.check()
 check_types(K.attempts)
 if ended_key then finish.check_retained() elseif state == 'pending' then ready.check() end
 
@@ -36,5 +36,7 @@ for n, id in ipairs(ids) do
   codes[n] = is_removed and 'ok' or is_removed == false and 'unknown' or ''
   if is_removed then removed[#removed + 1] = id end
 end
+-- A large purge takes several calls, and a later one would skip a job that this one has made pending.
+if state == 'delayed' and in_use[K.passes] then require('limiter').defer_waking() end
 if ended_key then finish.delete(removed) else finish.discard(removed, 'purged') end
 return replies.save(codes)

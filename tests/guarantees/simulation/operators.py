@@ -110,8 +110,6 @@ class Operators(Part):
                 changed.append(job)
             if job in changed:
                 world.check(is_match, f"{action} changes only matches", f"{name} was {job.state}")
-            elif is_match and action == "purge" and self._was_woken(job, after[job.id]):
-                world.log("purge skips a woken job", name)
             elif is_match and not (job.cancel or (action == "requeue" and self._may_be_refused(job))):
                 kind = "argument" if selection.argument else "other"
                 world.check(False, f"{action} changes every match ({kind} filter)", f"{name} is still {job.state}")
@@ -120,12 +118,6 @@ class Operators(Part):
         else:
             self._check_recorded(changed, before, self._recorded(queue) - recorded)
             self.note_removed(changed, "cancelled" if action == "cancel" else "purged")
-
-    def _was_woken(self, before, after):
-        """One call of a large purge can let a limiter wake a waiting job. The next call then skips that job."""
-        call = self._call_of(before)
-        has_limiter = call is not None and bool(call.option("rate") or call.option("limit"))
-        return has_limiter and before.uncounted_claims and (before.state, after.state) == ("delayed", "pending")
 
     def _recorded(self, queue):
         return Counter(run.job_id for run in self.world.operator.runs(queue=queue, removals=True, limit=100_000))
