@@ -9,7 +9,7 @@ import pytest
 from batchq import App
 from tests.support.dependencies import require
 from tests.support.rig import kill
-from tests.support.snippets import override
+from tests.support.snippets import FULL_PREFETCH, override
 from tests.support.waiting import DEADLINE_S
 
 require("celery")
@@ -67,6 +67,8 @@ def test_unknown_task_fails_after_the_grace_period(site):
 
 
 def test_crash_does_not_repeat_the_tasks_before_it(site):
+    """The worker acknowledges them before it starts an unfamiliar task, so the master has none to release."""
+    append(site, FULL_PREFETCH)
     for number in range(40):
         site.task("record").delay(number, "ran")
     crashed = site.task("crash").delay()
