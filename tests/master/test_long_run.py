@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.pools import on_spool
 from tests.support.rig import Pool, Rig
+from tests.support.snippets import override
 
 APP = """
 @app.job
@@ -29,6 +30,9 @@ def short():
     note("S")
 """
 
+#: At its usual size, this cache takes over 2 MiB in each worker, and is still filling after the first measurement.
+SMALL_ERROR_CACHE = override("batchq.job", _MAX_RECENT_ERRORS=8)
+
 
 def memory(pool: Pool) -> int:
     """Return the bytes of memory that are private to the pool's processes."""
@@ -41,7 +45,7 @@ def memory(pool: Pool) -> int:
 @pytest.mark.timeout(900)
 def test_two_hundred_thousand_jobs_leave_memory_flat(rig: Rig) -> None:
     total, chunk = 200_000, 400
-    rig.app(APP)
+    rig.app(APP + SMALL_ERROR_CACHE)
     pool = rig.start("--dead-limit", "100", n=2)
     first = descriptors = 0
     began = time.monotonic()
