@@ -18,7 +18,7 @@ import redis
 
 from batchq.cli.demo import summary, workspace
 from tests.support.commands import Run, environment
-from tests.support.servers import Server, flavours, free_port
+from tests.support.servers import Server, free_port
 from tests.support.waiting import DEADLINE_S, until
 
 
@@ -87,16 +87,9 @@ def test_demo_on_a_temporary_spool_succeeds_and_leaves_no_files(tmp_path: Path) 
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.fixture(params=flavours())
-def own_server(request: pytest.FixtureRequest) -> Iterator[Server]:
-    """On a shared server, a thread that an earlier test left behind could add a key."""
-    server = Server(request.param)
-    yield server
-    server.stop()
-
-
 @pytest.mark.process
 def test_demo_on_redis_succeeds_and_removes_only_its_own_keys(tmp_path: Path, own_server: Server) -> None:
+    """On a shared server, a thread that an earlier test left behind could add a key."""
     with redis.Redis.from_url(own_server.url) as client:
         client.set("demo:of-somebody-else", "1")
         _check(_demo(tmp_path, "--url", own_server.url))

@@ -104,14 +104,8 @@ def test_top_without_a_terminal_suggests_status_watch(run: Run) -> None:
     run("top").refused(2, "batchq status --watch")
 
 
-@pytest.fixture
-def own_server() -> Iterator[Server]:
-    server = Server(flavours()[0])
-    yield server
-    server.stop()
-
-
 @pytest.mark.process
+@pytest.mark.parametrize("flavour", flavours()[:1])
 def test_top_reports_an_outage_and_reconnects(own_server: Server, here: Path) -> None:
     store = open_store(own_server.url, Settings())
     JobFactory(store).pending("p")
@@ -128,6 +122,7 @@ def test_top_reports_an_outage_and_reconnects(own_server: Server, here: Path) ->
 
 
 @pytest.mark.process
+@pytest.mark.parametrize("flavour", flavours()[:1])
 def test_polling_stays_within_the_command_budget(own_server: Server, monkeypatch) -> None:
     """One simulated minute over 50 queues, counted by the server."""
     clock = ManualClock()

@@ -66,6 +66,12 @@ def serve(flavour: str, starts_processes: None) -> Iterator[Callable[..., Server
 
 
 @pytest.fixture
+def own_server(serve: Callable[..., Server]) -> Server:
+    """A server of each flavour that no other test uses, so the test may stop or reconfigure it."""
+    return serve()
+
+
+@pytest.fixture
 def rig_on(tmp_path: Path, flavour: str, prefix: str, starts_processes: None) -> Iterator[Callable[..., Rig]]:
     """A function that opens a rig on a given server."""
     made: list[object] = []
