@@ -1,6 +1,6 @@
 """With the defaults of 0.16, an import converts its cells to the handler's annotated types."""
 
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from uuid import UUID
 
@@ -13,7 +13,6 @@ KEY = UUID(int=0xAB)
 #: As a German spreadsheet saves it.
 BILLS = "Total;Due;Color\n1.234,50;31.01.2026;red\n1.200;03.04.2026;blue\n"
 BILL = "total: Decimal, due: date, color: Color"
-AMBIGUOUS = "can be read in more than one way. Write it like 1200 or 1.2, or pass --decimal point if it is a fraction"
 
 
 @pytest.fixture
@@ -50,8 +49,6 @@ def test_row_is_stored_as_an_enqueue_stores_its_values(shop):
         ("UUID", "7", "column Value: Invalid UUID, found '7'"),
         ("list[date]", "[1]", "column Value[0]: Expected `date`, got `int`"),
         ("float | bool", "1.200", "column Value: '1.200' can be read in more than one way. Write it like 1200 or 1.2"),
-        ("timedelta", "1.200", f"column Value: '1.200' {AMBIGUOUS}"),
-        ("timedelta | None", "86.400", f"column Value: '86.400' {AMBIGUOUS}"),
         ("Amount", "1.000", "column Value: '1.000' can be read in more than one way. Write it like 1200 or 1.2"),
     ],
 )
@@ -62,26 +59,30 @@ def test_cell_that_does_not_fit_rejects_its_row(shop, annotation, cell, reason, 
     assert (shop.reasons(), shop.work()) == ([reason], [])
 
 
-@pytest.mark.parametrize(("decimal", "seconds"), [("point", [1.234, 90]), ("comma", [90]), (None, [90])])
-def test_ambiguous_seconds_need_a_decimal_point(shop, decimal, seconds):
-    shop.deploy("lap: int, took: timedelta").send("lap,took\n1,1.234\n2,90\n", decimal=decimal)
+@pytest.mark.parametrize("validate", [None, True])
+@pytest.mark.parametrize(
+    ("total", "decimal", "seconds"), [("8.50", None, [1.234, 90]), ("8,50", None, [90]), ("8", "comma", [90])]
+)
+def test_ambiguous_seconds_are_rejected_beside_decimal_commas(shop, total, decimal, seconds, validate):
+    shop.deploy("total: float, took: timedelta | None", validate=validate)
+    shop.send(f"total;took\n{total};1.234\n2;90\n", decimal=decimal)
     assert [took.total_seconds() for _, took in shop.work()] == seconds
 
 
-def test_rejected_seconds_are_corrected_with_a_decimal_point(shop):
-    shop.deploy("lap: int, took: timedelta").send("lap,took\n1,1.234\n2,0.500\n")
-    assert shop.work() == [(2, timedelta(seconds=0.5))]
-    shop.correct(decimal="point")
-    assert shop.work() == [(1, timedelta(seconds=1.234))]
+def test_ambiguous_seconds_stay_rejected_until_they_are_corrected(shop):
+    shop.deploy("total: float, took: timedelta").send("total;took\n8,50;1.200\n1;3.600\n2;90\n")
+    assert shop.reasons()[0] == "column took: '1.200' can be read in more than one way. Write it like 1200 or 1.2"
+    assert shop.correct(("1.200", "1200")).counts.rejected == 1
+    assert [took.total_seconds() for _, took in shop.work()] == [90, 1200]
 
 
 def test_import_of_seconds_is_not_resumed_with_another_decimal_mark(shop):
     """A rejected row has another size, which can move a row into the next chunk."""
-    text = "lap,took\n" + "1,90\n" * 600 + "2,1.234\n"
+    text = "name;took\n" + "Ada;90\n" * 600 + "Bo;1.234\n"
     with pytest.raises(ImportStopped):
-        shop.deploy("lap: int, took: timedelta").send(text, strict=True)
+        shop.deploy("name: str, took: timedelta").send(text, strict=True, decimal="comma")
     with pytest.raises(ImportRefused, match=r"the options have changed \(decimal\)"):
-        shop.send(text, decimal="point")
+        shop.send(text)
 
 
 def test_json_number_does_not_fit_a_string(shop):
