@@ -20,7 +20,8 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("soffice") is None, reason="LibreOffice is not installed"),
 ]
 
-ROWS = 20_000
+#: Only the 50 failed rows pass through LibreOffice. More rows would bring the pool near the time limit of a command.
+ROWS = 500
 COLUMNS = "id int primary key, zip text, account text, code text, joined date, amount numeric, paid bool, qty int"
 TYPES = "id:int,joined:day,amount:decimal,paid:bool,qty:int"
 APP = """
