@@ -160,12 +160,15 @@ def test_map_ends_after_boot_timeout(rig):
 def test_reload_whose_workers_cannot_start_is_reported_while_the_old_ones_work(rig):
     rig.app(APP)
     pool = rig.start()
+    # A worker registers before its start hook runs, so only a finished job shows that the hook has passed.
+    rig.enqueue("work")
+    rig.until_counts(done=1)
     (rig.folder / "down").touch()
     pool.send(signal.SIGHUP)
     [text] = rig.until(lambda: problems(rig), "the problem is published")
     assert "ConnectionError: no answer" in text
     assert "ConnectionError" in call(rig, "doctor").out
     rig.enqueue("work")
-    rig.until_counts(done=1)
+    rig.until_counts(done=2)
     (rig.folder / "down").unlink()
     rig.until(lambda: pool.lines("reloaded") and not problems(rig), "the reload has finished")
