@@ -22,11 +22,22 @@ _SIZE = f"The App that batchq_app names refuses tasks over 1 MiB. {_REMEDY} Or s
 def prepare_for_pool(app: App) -> None:
     """Load the handlers of Django's App, and let the pool wait for its tasks as Celery's worker does."""
     if app is getattr(sys.modules.get("batchq.django"), "app", None):
-        import_module("batchq.django.worker")
+        _load_django_handlers(app)
     if app.registry.defaults.celery_limits and "shutdown_timeout" not in app.settings.sources:
         read_code = app.producer.read_code
         app.producer.read_code = lambda: {"shutdown_timeout": SHUTDOWN_TIMEOUT, **read_code()}
         app.producer.forget_settings()
+
+
+def _load_django_handlers(app: App) -> None:
+    if app.registry.defaults.celery_loads_django:
+        import_module("batchq.django.worker")
+    elif missing := import_module("batchq.django").unloaded_imports():
+        app.registry.warnings.append(
+            f"This Celery pool has not loaded these modules of BATCHQ['IMPORTS']: {', '.join(missing)}. Their jobs and "
+            "schedules need another pool, such as manage.py batchq start. To run them here, list the modules in "
+            f"Celery's imports, or use {argument_for('celery_loads_django')}."
+        )
 
 
 def unset_warnings(celery: Celery, app: App) -> dict[str, str]:

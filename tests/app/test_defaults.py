@@ -23,6 +23,7 @@ RELEASED = {
     "hooks_in_tests": (True, False),
     "combines_filters": (False, True),
     "celery_limits": (False, True),
+    "celery_loads_django": (False, True),
 }
 ARGUMENT = "App(defaults='0.16')"
 

@@ -124,6 +124,17 @@ def test_pool_with_djangos_app_has_its_handlers_and_defaults(tmp_path):
     report = check(Program(tmp_path, DJANGO, DJANGO_SETTINGS_MODULE="settings"))
     assert "save_row" in [handler["name"] for handler in report["handlers"]]
     assert report["settings"]["shutdown_timeout"]["value"] == "1d"
+    assert "has not loaded" not in str(report["warnings"])
+
+
+@pytest.mark.parametrize("imports", [[], pytest.param(["rows"], marks=pytest.mark.slow)])
+def test_pool_with_old_defaults_warns_of_djangos_imports_instead_of_loading_them(tmp_path, imports):
+    require("django")
+    settings = DJANGO["settings.py"].replace('"DEFAULTS": "0.16", ', "") + f"CELERY_IMPORTS = {imports}"
+    report = check(Program(tmp_path, DJANGO | {"settings.py": settings}, DJANGO_SETTINGS_MODULE="settings"))
+    assert ("save_row" in [handler["name"] for handler in report["handlers"]]) == bool(imports)
+    warnings = [one for one in report["warnings"] if "has not loaded" in one]
+    assert [": rows." in one and "BATCHQ['DEFAULTS']" in one for one in warnings] == [True] * (not imports)
 
 
 UNNAMED = """
