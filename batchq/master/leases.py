@@ -11,7 +11,8 @@ from batchq.core.clock import monotonic
 from batchq.core.states import ResultCode
 from batchq.errors import InternalError, QueueUnavailable, StoreCorrupt, StoreError, StoreVersion
 from batchq.job import Heartbeat
-from batchq.master.pool import Child, DeadWorker, Pool, is_stopped, run_keys
+from batchq.master.child import Child, DeadWorker, is_stopped, run_keys
+from batchq.master.pool import Pool
 from batchq.master.tasks import MAX_PROBE_S, Access, Sliced, Task
 from batchq.stores.recovery import LEASE_EXPIRED, LeaseWatch, RecoverySettings, reap
 from batchq.system import scoreboard

@@ -8,7 +8,8 @@ import psutil
 
 from batchq import log
 from batchq.core.clock import monotonic
-from batchq.master.pool import Child, Pool, run_keys
+from batchq.master.child import Child, run_keys
+from batchq.master.pool import Pool
 from batchq.master.tasks import Task
 from batchq.stores.recovery import Death
 from batchq.system.memory import ContainerMemory, ProcessMemory

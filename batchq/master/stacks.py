@@ -20,7 +20,8 @@ from math import inf
 
 from batchq import log
 from batchq.core.clock import monotonic
-from batchq.master.pool import Child, Pool, is_stopped, run_keys, signal_one
+from batchq.master.child import Child, is_stopped, run_keys, signal_one
+from batchq.master.pool import Pool
 from batchq.master.tasks import Task
 from batchq.system.files import unnamed_file
 from batchq.worker import wakeups

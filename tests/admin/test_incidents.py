@@ -13,7 +13,7 @@ from batchq.admin.doctor import examine
 from batchq.core.record import with_fields
 from batchq.features.history.handlers import Writer
 from batchq.job import NewJob, pack_row
-from batchq.master.pool import Child
+from batchq.master.child import Child
 from batchq.master.report import workers_of
 from batchq.system import scoreboard
 from batchq.system.meters import ENDS

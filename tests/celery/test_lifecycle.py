@@ -176,7 +176,7 @@ def test_priority_strategy_empties_the_queues_in_their_order(site):
     append(site, "app.conf.task_queues = [project.Queue(name) for name in ('urgent', 'celery')]\n")
     for queue in ["celery", "urgent"] * 3:
         site.task("record").apply_async([queue, "order"], queue=queue)
-    assert "Give urgent queues their own pool" in site.burst()
+    assert "Add urgent queues to `dedicated`" in site.burst()
     assert site.notes("order") == ["urgent"] * 3 + ["celery"] * 3
 
 

@@ -40,7 +40,7 @@ def crash():
 def work():
     pass
 """
-APP += FAST_STATUS + override("batchq.master.pool", MAX_BOOT_WAIT_S=0.1) + time_limits_after("R")
+APP += FAST_STATUS + override("batchq.master.group", MAX_BOOT_WAIT_S=0.1) + time_limits_after("R")
 
 
 def problems(rig):
@@ -130,7 +130,7 @@ def test_pool_of_a_program_ends_after_boot_timeout(rig):
 
 MAP = """
 import os, time, batchq
-from batchq.master import pool
+from batchq.master import group
 from batchq.master.local_pool import LocalPool
 
 def connect():
@@ -143,7 +143,7 @@ def create(self, app, settings, **options):
     original(self, app, settings | {"boot_timeout": 1}, **options)
 
 original, LocalPool.__init__ = LocalPool.__init__, create
-pool.MAX_BOOT_WAIT_S = 0.01
+group.MAX_BOOT_WAIT_S = 0.01
 list(batchq.map(time.sleep, [3600] * 3, processes=1, timeout=0.05, return_exceptions=True))
 """
 

@@ -75,7 +75,7 @@ async def tick():
 
 app.schedule(tick, every=1)
 """
-APP += time_limits_after("R") + override("batchq.master.pool", MAX_BOOT_WAIT_S=0.2)
+APP += time_limits_after("R") + override("batchq.master.group", MAX_BOOT_WAIT_S=0.2)
 
 
 class Drill:

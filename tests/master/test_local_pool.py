@@ -178,7 +178,7 @@ def test_failing_start_hook_raises_on_entry(rig):
     except PoolFailed as error:
         print(error)
     """
-    out, err = run(rig, textwrap.dedent(source), override("batchq.master.pool", MAX_BOOT_FAILURES=1) + SQUARE)
+    out, err = run(rig, textwrap.dedent(source), override("batchq.master.group", MAX_BOOT_FAILURES=1) + SQUARE)
     assert out == ["The pool has stopped: its workers cannot start. Its log is on standard error."]
     assert "ZeroDivisionError" in err
 

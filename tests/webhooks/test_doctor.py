@@ -15,6 +15,6 @@ def test_small_pool_advises_concurrency_at_its_start_and_in_doctor(tmp_path, pre
         pool = rig.start("--no-preload", n=1, queue="webhooks")
         rig.until(rig.store.masters, "the master has published its status")
         [line] = pool.lines("few_slots")
-        [finding] = [one for one in examine(app, lambda: None) if "-n 1 --concurrency" in one.advice]
+        [finding] = [one for one in examine(app, lambda: None) if "--dedicated webhooks" in one.advice]
         assert (finding.level, f"pid {pool.pid}" in finding.text, finding.advice in line) == ("warn", True, True)
         assert pool.stop() == 0

@@ -12,11 +12,11 @@ import pytest
 
 from batchq import App, BatchJob, ConfigError, Dead, Retry, Snooze, State
 from batchq.core.config import Settings
+from batchq.core.pool_checks import check_concurrency
 from batchq.core.record import stamp_row
 from batchq.job import Claim, pack_row
 from batchq.testing import Harness, Ran
 from batchq.worker.batched import gather
-from batchq.worker.concurrent import check_concurrency
 from batchq.worker.runner import Runner
 from tests.support.dependencies import require
 from tests.support.logs import reasons
@@ -299,7 +299,7 @@ def test_concurrent_pool_refuses_queues_with_batch_handlers() -> None:
     with pytest.raises(ConfigError, match=r"handler 'load'.*is a batch handler.*start this pool with -c 1"):
         check_concurrency(app.registry, wide)
     app.job(name="one", threads=True)(print)
-    with pytest.raises(ConfigError, match="two pools: `batchq start -c 1 -q bulk` and `batchq start -c 5 -q default`"):
+    with pytest.raises(ConfigError, match="give it workers of its own with `--dedicated bulk`"):
         check_concurrency(app.registry, wide)
     check_concurrency(app.registry, replace(wide, queues=(("default", 1),)))
     app.job(name="other", threads=True, queue="bulk")(print)

@@ -14,7 +14,7 @@ from batchq import StoreError
 from batchq.core import clock
 from batchq.core.store import OutagePolicy
 from batchq.job import Claim, Released
-from batchq.master.pool import Child
+from batchq.master.child import Child
 from batchq.system import scoreboard
 from batchq.worker.runner import Runner
 from batchq.worker.session import WorkerSession

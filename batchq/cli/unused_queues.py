@@ -1,0 +1,55 @@
+"""Reports the queues that a pool's settings name in vain: misspelt ones, and dedicated ones that it does not serve."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+
+from batchq import log
+from batchq.cli.group import near
+from batchq.core.config import Settings
+from batchq.core.store import Store
+from batchq.errors import StoreError
+from batchq.stores.factory import open_store
+
+
+def report_unused_queues(handled: Sequence[str], settings: Settings, *, is_reload: bool) -> None:
+    """`handled` has the queues of the app's handlers, which a pool serves unless its settings name others."""
+    served = dict(settings.queues) or handled
+    dedicated = [entry.queue for entry in settings.dedicated]
+    # A reload does not repeat the warning for a served queue, but nothing else would show a skipped entry.
+    named = dedicated if is_reload else [*dict(settings.queues), *dedicated]
+    suspects = set(named) - set(handled)
+    skipped = [queue for queue in dedicated if queue not in served]
+    if not suspects and not skipped:
+        return
+    # The master reports a store that cannot be used.
+    with suppress(StoreError), closing(open_store(settings.store_url, settings, make=False)) as store:
+        used = _used_queues(store, handled)
+        for queue in sorted(suspects - used):
+            why = f"No handler or job uses this queue.{near(queue, sorted(used))}"
+            if queue in skipped:
+                why += " Its dedicated entry is skipped, unless you also name it in `queues`."
+            log.event("warning", "unused_queue", queue=queue, why=why)
+        for queue in skipped:
+            if queue in used:
+                _report_skipped_entry(store, queue)
+
+
+def _used_queues(store: Store, handled: Sequence[str]) -> set[str]:
+    used = set(handled)
+    if names := store.queues():
+        # One call finds most of the used queues. Another may have had only delayed or cancelled jobs.
+        used.update(name for name, levels in zip(names, store.levels(names), strict=True) if any(levels))
+        used |= {name for name in names if name not in used and store.enqueued_total(name).jobs}
+    return used
+
+
+def _report_skipped_entry(store: Store, queue: str) -> None:
+    counts = store.stats(queue).counts
+    waiting = counts["pending"] + counts["delayed"]
+    why = (
+        "This pool does not serve the queue, so it has no dedicated workers for it. To serve it, name it in `queues` "
+        "or with -q, together with the pool's other queues."
+    )
+    log.event("warning" if waiting else "info", "dedicated_skipped", queue=queue, waiting=waiting, why=why)
