@@ -119,9 +119,12 @@ function steps.split_resumed(ids)
   return others, resumed
 end
 
--- Returns whether a claimed job has been suspended, and has not failed since.
+-- Returns whether a claimed job has been suspended, and has not failed since. That is certain if its previous claim was
+-- the suspended one, or if none of its failures count.
 function steps.has_resumed(id, token)
-  return get(id, 'waits') and token - require('notes').read({id})[1].forgiven == 1
+  local waits = get(id, 'waits')
+  if not waits then return false end
+  return tonumber(string.match(waits, '^%d+') or '') == token - 1 or token - require('notes').read({id})[1].forgiven == 1
 end
 
 -- Stores the journal of a job from another store.

@@ -121,6 +121,23 @@ def test_resumed_jobs_wait_for_a_limiter_in_front_of_those_that_have_not_started
     assert order == ["b", "a", "x", "y"]
 
 
+def test_a_job_that_crashed_before_its_suspension_also_waits_in_front(store):
+    """Its second attempt saves no step, so the first one still counts."""
+    limiter = LimiterSpec("send", limit=1)
+    put(store, "a")
+    first = admit_one(store, limiter)
+    store.append_steps(Q, "a", NewSteps("w1", first.token, [pack_entry("continue")]))
+    acknowledge_one(store, retried(first, cause="crashed"))
+    store.expedite(Q, ["a"])
+    acknowledge_one(store, Snoozed(admit_one(store, limiter), 0, suspension=Suspension(NEVER_MS, ("go",))))
+    put(store, "running", "x")
+    [running] = claim_and_admit(store, limiter)
+    send(store, "a")
+    assert claim_and_admit(store, limiter) == []
+    acknowledge_one(store, Completed(running))
+    assert admit_one(store, limiter).id == "a"
+
+
 def test_the_wait_of_a_resumed_job_for_a_limiter_is_reported(store, clock):
     put(store, "a", "running")
     suspend(store, admit_one(store, LimiterSpec("send", limit=1)), "go")
