@@ -161,6 +161,21 @@ def test_lock_stays_with_a_process_of_the_program():
     assert done.stdout == "False\n"
 
 
+def test_program_keeps_the_exit_code_of_its_forkserver_child():
+    """That code can be read only once, from a pipe that the map's master inherits."""
+    done = run("""
+    import multiprocessing.connection
+    context = multiprocessing.get_context("forkserver")
+    queue, child = context.Queue(), context.Process(target=int)
+    child.start()
+    multiprocessing.connection.wait([child.sentinel])
+    list(batchq.map(os._exit, [9], processes=1, return_exceptions=True))
+    child.join()
+    print(child.exitcode)
+    """)
+    assert done.stdout == "0\n"
+
+
 def test_heap_is_searched_only_if_a_queue_can_exist():
     done = run("""
     import multiprocessing.queues
