@@ -1,7 +1,7 @@
 """The promises of docs/guarantees.md, under random features, faults and operators. See `simulation/__init__.py`.
 
-A run depends only on its seed, the kind of store, and whether SQLAlchemy is installed. To try other seeds, set
-BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
+A run depends only on its seed and the kind of store. To try other seeds, set BATCHQ__TEST_SEEDS to a range such as
+100-600, or to the one seed that failed.
 """
 
 import logging
@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from tests.guarantees.simulation.outbox import Outbox
+from tests.guarantees.simulation.outbox import Outbox, PlainDatabase, SqlAlchemyDatabase
 from tests.guarantees.simulation.parts import PARTS
 from tests.guarantees.simulation.rare_events import SCRIPTS
 from tests.guarantees.simulation.scripted import ScriptedWorld
@@ -67,10 +67,27 @@ def simulate_with_timeout(kind, seed, folder, servers):
         return simulate(kind, seed, folder, servers, report_progress)
 
 
-def test_outbox_is_simulated():
-    """The other parts run without SQLAlchemy. This test reports the missing one as skipped, or as a failure in CI."""
+@pytest.mark.gate
+def test_seed_gives_the_same_run_without_sqlalchemy(tmp_path, monkeypatch):
     require("sqlalchemy")
-    assert Outbox in PARTS
+    monkeypatch.setattr(Outbox, "actions", lambda self: {self.transaction: 10})
+    monkeypatch.setattr(Outbox, "is_essential", True)
+    worlds = []
+    for database in (SqlAlchemyDatabase, PlainDatabase):
+        monkeypatch.setattr(Outbox, "database_class", database)
+        folder = tmp_path / database.__name__
+        worlds.append(World(Backend("memory", folder, "simulation", None), folder / "fallback", 0, PARTS))
+        assert run_world(worlds[-1])["commit"]
+    assert worlds[0].trace == worlds[1].trace
+
+
+def test_job_that_still_waits_is_not_reported_as_lost(tmp_path, monkeypatch):
+    monkeypatch.setattr(ScriptedWorld, "_recover", lambda self, report_progress: None)
+    backend = Backend("memory", tmp_path, "simulation", None)
+    world = ScriptedWorld(backend, tmp_path / "fallback", PARTS, lambda world: world.send(delay=3600), ())
+    with pytest.raises(AssertionError, match="work ends: #0 is still delayed"):
+        run_world(world)
+    assert len(world.broken) == 1
 
 
 @pytest.mark.skipif(ARE_SEEDS_ASKED, reason="the other test runs the requested seeds")

@@ -102,12 +102,20 @@ class Delivery(Part):
                     call.ended == "completed" or call.is_disturbed
                 )
                 is_explained = has_completed or call.is_removed or call.may_be_lost or any(world.tell("explains", call))
+                if not is_explained and (state := self._unfinished_state(call)):
+                    world.check(False, "work ends", f"{call} is still {state}")
+                    continue
                 world.check(is_explained, "an accepted call runs or ends visibly", f"{call} has disappeared")
             if call.can_wait:
                 result = self._result_of(call, 15)
                 is_waiting = isinstance(result, TimeoutError | StoreError)
                 world.check(not is_waiting, "a wait for a result ends", f"{call} by {call.route} gave {result!r:.80}")
                 self._check_result(call, result)
+
+    def _unfinished_state(self, call):
+        """A broken promise cuts the recovery short, so jobs can be left."""
+        job = call.ref and self.world.operator.get(call.ref.id, call.queue)
+        return job.state if job and job.state in ("pending", "delayed", "active") else None
 
     def _is_true(self, reason, call):
         if reason == "too_costly":

@@ -1,11 +1,12 @@
 """The transactional outbox, in a real database. Promise: a committed job is stored once, a rolled-back one never."""
 
 from functools import partial
+from importlib.util import find_spec
 from math import inf
 
 from batchq.core.clock import SYSTEM
 from batchq.core.store import OutagePolicy
-from batchq.features.outbox import sender, tables_of
+from batchq.features.outbox import memory, sender, tables_of
 from batchq.features.outbox.relay import Transfer, check_fallback
 from batchq.stores.factory import open_fallback
 from tests.guarantees.simulation.master import Master
@@ -13,9 +14,57 @@ from tests.guarantees.simulation.store import StoreFaults
 from tests.guarantees.simulation.world import Part
 
 
+class SqlAlchemyDatabase:
+    def __init__(self, world):
+        from sqlalchemy import MetaData, create_engine, event
+
+        from batchq.sqlalchemy import use_outbox
+
+        world.folder.parent.mkdir(exist_ok=True)
+        self._engine, metadata = create_engine(f"sqlite:///{world.folder.parent}/application.db"), MetaData()
+        event.listen(self._engine, "connect", lambda connection, record: connection.execute("PRAGMA synchronous=OFF"))
+        world.exits.callback(self._engine.dispose)
+        use_outbox(world.producer, self._engine, metadata)
+        metadata.create_all(self._engine)
+        [self.table] = tables_of(world.producer.producer)
+        self._session = None
+
+    def enqueue(self, call):
+        from sqlalchemy.orm import Session
+
+        from batchq.sqlalchemy import enqueue_on_commit
+
+        self._session = self._session or Session(self._engine)
+        return enqueue_on_commit(self._session, call.target, *call.args, **call.kwargs)
+
+    def end_transaction(self, commits):
+        with self._session as session:
+            (session.commit if commits else session.rollback)()
+        self._session = None
+
+
+class PlainDatabase:
+    """Makes the same calls of the store without SQLAlchemy, so that a seed gives the same run."""
+
+    def __init__(self, world):
+        self.table, self._entries = memory._MemoryTable(), []
+
+    def enqueue(self, call):
+        job = call.target.build_deferred(call.args, call.kwargs)
+        self._entries.append(sender.prepare(job))
+        return job.ref
+
+    def end_transaction(self, commits):
+        entries, self._entries = self._entries, []
+        if commits:
+            self.table.insert(entry.row for entry in entries)
+            sender.send(self.table, entries)
+
+
 class Outbox(Part):
     is_producer = True
     must_happen = ("commit",)
+    database_class = SqlAlchemyDatabase if find_spec("sqlalchemy") else PlainDatabase
 
     def start(self):
         self._table = None
@@ -24,17 +73,8 @@ class Outbox(Part):
         return {self.transaction: 3}
 
     def _open_database(self):
-        from sqlalchemy import MetaData, create_engine, event
-
-        from batchq.sqlalchemy import use_outbox
-
-        self.world.folder.parent.mkdir(exist_ok=True)
-        self._engine, metadata = create_engine(f"sqlite:///{self.world.folder.parent}/application.db"), MetaData()
-        event.listen(self._engine, "connect", lambda connection, record: connection.execute("PRAGMA synchronous=OFF"))
-        self.world.exits.callback(self._engine.dispose)
-        use_outbox(self.world.producer, self._engine, metadata)
-        metadata.create_all(self._engine)
-        [self._table] = tables_of(self.world.producer.producer)
+        self._database = self.database_class(self.world)
+        self._table = self._database.table
         # The relay has its own connection, and waits for this host's fallback spool.
         master = self.world.part(Master)
         self._store, self._settings = master.open_store(OutagePolicy()), master.app.settings
@@ -42,25 +82,21 @@ class Outbox(Part):
         self._store.set_outage_policy(OutagePolicy(retry=False, log=False))
 
     def transaction(self):
-        from sqlalchemy.orm import Session
-
-        from batchq.sqlalchemy import enqueue_on_commit
-
         world, refs = self.world, {}
         if self._table is None:
             self._open_database()
         ending = self.rng.choice(("commit", "commit", "rollback", "producer dies after its commit"))
-        with Session(self._engine) as session, world.patch.context() as patch:
+        with world.patch.context() as patch:
             for _ in range(self.rng.randint(1, 4)):
                 call = world.new_call("outbox")
-                refs[call] = enqueue_on_commit(session, call.target, *call.args, **call.kwargs)
+                refs[call] = self._database.enqueue(call)
             world.advance(self.rng.choice((1, 200)))
             world.log(ending)
             if ending == "producer dies after its commit":
                 patch.setattr(sender, "send", lambda *args: None)
                 for call, ref in refs.items():
                     call.has_caller, ref.spooled = False, True
-            (session.rollback if ending == "rollback" else session.commit)()
+            self._database.end_transaction(commits=ending != "rollback")
         for call, ref in refs.items():
             world.answer(call, *(("refused",) if ending == "rollback" else ("accepted", ref)))
 

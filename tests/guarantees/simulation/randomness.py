@@ -5,11 +5,12 @@ import random
 
 from batchq import backoff, job
 from batchq.core.batch import map_id_prefix
+from batchq.features.outbox import sender
 
 
 def seed_randomness(patch, seed):
     patch.setattr(os, "urandom", random.Random(f"names {seed}").randbytes)
     patch.setattr(backoff, "_shared", random.Random(f"jitter {seed}"))
     # These would continue from the process's earlier tests.
-    for value in (job._ids, map_id_prefix):
+    for value in (job._ids, map_id_prefix, sender._keys):
         patch.setattr(value, "_by_pid", {})

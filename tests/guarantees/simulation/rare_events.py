@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from importlib.util import find_spec
 from typing import NamedTuple
 
 from batchq import Breaker, Dead, Limit
@@ -233,12 +232,10 @@ def move_a_due_schedule(world):
     world.wait(6000)
 
 
-if find_spec("sqlalchemy"):
-
-    @causes("rollback", preferred=["rollback"])
-    @causes("producer dies after its commit", "relayed", preferred=["producer dies after its commit"])
-    def end_a_transaction(world):
-        world.part(Outbox).transaction()
+@causes("rollback", preferred=["rollback"])
+@causes("producer dies after its commit", "relayed", preferred=["producer dies after its commit"])
+def end_a_transaction(world):
+    world.part(Outbox).transaction()
 
 
 # -- durable jobs
