@@ -245,6 +245,46 @@ def test_commands_find_the_master_without_a_pid_file(redis_rig: Rig) -> None:
     assert pool.wait() == 0
 
 
+def run_command(rig, *args):
+    line = [sys.executable, "-m", "batchq", *args]
+    return subprocess.run(line, cwd=rig.folder, env=rig.env(), capture_output=True, text=True, check=False).stderr
+
+
+@pytest.mark.parametrize(
+    ("start_flags", "stop_flags"),
+    [
+        ((), ()),
+        (("--pid-file", "pool.pid"), ("--pid-file", "pool.pid")),
+        pytest.param(("--pid-file", "pool.pid"), (), marks=pytest.mark.slow),
+        pytest.param((), ("--now",), marks=pytest.mark.slow),
+    ],
+)
+def test_stop_says_how_many_jobs_it_interrupted(redis_rig: Rig, start_flags, stop_flags) -> None:
+    redis_rig.app(APP)
+    pool = redis_rig.start("--shutdown-timeout", "0", *start_flags, n=3)
+    for _ in range(2):
+        redis_rig.until_started(redis_rig.enqueue("run", 3600))
+    redis_rig.until(redis_rig.store.masters, "the master has reported")
+    said = run_command(redis_rig, "stop", *stop_flags)
+    assert pool.wait() == 0
+    assert "interrupted 2 running jobs" in said
+    assert pool.lines("stopped")[0].endswith(" interrupted=2")
+    if "--now" not in stop_flags:
+        for text in (said, pool.lines("interrupted")[0]):
+            assert ("shutdown_timeout" in text, "`batchq reload`" in text) == (True, True)
+    assert (redis_rig.store.masters(), list(redis_rig.folder.glob("pool.pid*"))) == ([], [])
+
+
+def test_error_for_several_masters_gives_a_command_that_reaches_them(redis_rig: Rig) -> None:
+    redis_rig.app(APP)
+    pools = [redis_rig.start() for _ in range(2)]
+    redis_rig.until(lambda: len(redis_rig.store.masters()) == 2, "both masters have reported")
+    subprocess.run(["sh", "-c", run_command(redis_rig, "reload").split("`")[1]], check=True)
+    redis_rig.until(lambda: all(pool.lines("took_over") for pool in pools), "both pools have reloaded")
+    subprocess.run(["sh", "-c", run_command(redis_rig, "stop").split("`")[1]], check=True)
+    assert [pool.wait() for pool in pools] == [0, 0]
+
+
 def test_a_pid_file_in_a_missing_directory_names_the_remedy(tmp_path: Path) -> None:
     with pytest.raises(BatchqError, match="create its directory"):
         PidFile(str(tmp_path / "var" / "pool.pid")).take()
