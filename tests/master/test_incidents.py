@@ -79,23 +79,27 @@ APP += time_limits_after("R") + override("batchq.master.group", MAX_BOOT_WAIT_S=
 
 
 class Drill:
-    def __init__(self, rig, cell):
+    def __init__(self, rig, cell, *more):
         """Start the pool and the incident."""
         self.rig = rig
         self.incident, kind = cell.split(":")
         rig.app(APP if kind == "async" else APP.replace("async def", "def").replace("await asyncio.", "time."))
-        flags = ["--max-crashes", "1000", "--max-lost", "1000", *POOLS[kind].split()]
+        flags = ["--max-crashes", "1000", "--max-lost", "1000", *POOLS[kind].split(), *more]
         flags += ["--grace", "100ms" if kind == "threads" else "1h"]
         if self.incident == "memory":
             flags += ["--max-rss", "100MiB"]
         self.pool = rig.start(*flags, n=WORKERS, INCIDENT=self.incident)
-        rig.until(self.is_whole, "the workers are up")
+        rig.until(lambda: self.is_whole() and self.has_booted(), "every worker has run its start hook")
         rig.release("sick")
         rig.enqueue_many("deliver", [()] * BACKLOG, "deliveries")
         self.until(lambda: len({one.pid for one in rig.ledger.starts()}) >= WORKERS, "the workers are hit")
 
     def is_whole(self):
         return sum((self.rig.folder / f"up-{pid}").exists() for pid in self.pool.workers()) >= WORKERS
+
+    def has_booted(self):
+        workers = self.pool.workers()
+        return self.pool.registered("mail") and all((self.rig.folder / f"up-{pid}").exists() for pid in workers)
 
     def count(self, kind):
         return len({entry.job for entry in self.rig.ledger.entries(kind)})
@@ -145,6 +149,20 @@ def test_incident_in_one_queue(rig, cell):
         drill.until(lambda: len(drill.pool.lines("worker_failed")) > 10, "the pool keeps trying")
     elif cell not in SHARED:
         drill.check_healthy_work()
+    drill.check_recovery()
+
+
+@on_spool
+@pytest.mark.parametrize(
+    "cell",
+    [one if one == "outage:plain" else pytest.param(one, marks=pytest.mark.slow) for one in sorted(EMPTIED | SHARED)],
+)
+def test_dedicated_worker_keeps_its_queue_out_of_an_incident(rig, cell):
+    drill = Drill(rig, cell, "--dedicated", "mail")
+    if cell in EMPTIED:
+        drill.until(lambda: drill.pool.lines("workers_cant_start"), "no main worker is left")
+    drill.send_mails()
+    drill.check_healthy_work()
     drill.check_recovery()
 
 
