@@ -133,6 +133,7 @@ def test_table_that_the_app_cannot_run_is_refused(app, text, words):
 
 
 def test_concurrent_main_workers_are_advised_an_entry_that_works(app):
+    app.job(name="other", threads=True)(print)
     with pytest.raises(ConfigError, match="`--dedicated mail`"):
         check_concurrency(app.registry, load(concurrency="5", dedicated="reports"))
     with pytest.raises(ConfigError, match=r"by adding reports to the dedicated setting \(from .*pyproject.toml"):
@@ -151,7 +152,6 @@ def test_tools_count_each_group_separately():
     report = {"queues": ["default", "hooks"], "processes": 3, "concurrency": 1, "workers": workers}
     report["dedicated"] = entries
     assert slots_of([report]) == (8, 52, "main workers 1 of 2, hooks 7 of 50")
-    sizes = [
-        (one["processes"], one["concurrency"], len(one["workers"])) for q in QUEUES for one in serving([report], q)
-    ]
+    found = [one for queue in QUEUES for one in serving([report], queue)]
+    sizes = [(one["processes"], one["concurrency"], len(one["workers"])) for one in found]
     assert sizes == [(2, 1, 2), (1, 50, 1)]

@@ -12,6 +12,7 @@ from batchq.master.control import ask
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Pool, kill
 from tests.support.snippets import FAST_STATUS, HELD, override
+from tests.support.waiting import let_pass
 
 APP = (
     HELD
@@ -89,7 +90,7 @@ class Service:
 
 
 def test_each_group_runs_only_its_own_queues(rig):
-    service = Service(rig, TABLE, "--watchdog", "1s")
+    service = Service(rig)
     pids = service.until_groups("main", "mail", "hooks")
     long, waiting = rig.enqueue_many("held", [()] * 2)
     assert rig.until_started(long) == pids["main"]
@@ -106,7 +107,6 @@ def test_each_group_runs_only_its_own_queues(rig):
         ("hooks", 20),
     }
     assert not rig.ledger.starts(waiting)
-    assert not service.pool.lines("stalled")
 
     service.pool.send(signal.SIGTTIN)
     service.until_groups("main", "main", "mail", "hooks")
@@ -138,7 +138,7 @@ def test_pool_without_main_workers_cannot_be_resized(rig):
 
 
 def test_reload_changes_the_table_during_long_jobs(rig):
-    service = Service(rig)
+    service = Service(rig, more='lease = "5s"')
     old = service.until_groups("main", "mail", "hooks")["hooks"]
     jobs = rig.enqueue_many("deliver", [()] * 2, "hooks")
     assert {rig.until_started(job) for job in jobs} == {old}
@@ -221,6 +221,18 @@ def test_every_group_gets_a_worker_before_processes_run_out(rig):
     service.until_groups("main", "mail")
     (rig.folder / "full").unlink()
     service.until_groups("main", "main", "main", "mail")
+
+
+@on_spool
+@pytest.mark.slow
+def test_idle_dedicated_worker_is_no_stall(rig):
+    long, _ = rig.enqueue_many("held", [()] * 2)
+    service = Service(rig, TABLE, "--watchdog", "1s")
+    rig.until_started(long)
+    service.until_groups("main", "mail", "hooks")
+    earlier = service.pool.lines("stalled")
+    let_pass(3)
+    assert service.pool.lines("stalled") == earlier
 
 
 @on_redis

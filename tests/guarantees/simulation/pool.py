@@ -1,17 +1,20 @@
 """The workers. They use the real session, runner and scoreboard, but take one step at a time.
 
 Promise: a worker keeps its job while it lives, loses it when it dies, and changes nothing after it has lost it.
+In some seeds, one queue has dedicated workers, and reloads change which one.
 """
 
 from contextlib import suppress
 from contextvars import Context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 from typing import Any
 
 from batchq import StoreError
 from batchq.core import clock
+from batchq.core.dedicated import divide
+from batchq.core.setting_types import DedicatedQueue
 from batchq.core.store import OutagePolicy
 from batchq.job import Claim, Released
 from batchq.master.child import Child
@@ -29,6 +32,8 @@ from tests.guarantees.simulation.world import Part
 class Worker:
     session: WorkerSession
     child: Child
+    #: The queues that its group had at the fork.
+    queues: list[str]
     #: The latest job that it has started.
     claim: Claim | None = None
     #: The outcome of the handler that is still running, as far as the other processes can tell.
@@ -45,7 +50,7 @@ class Worker:
 
 class Pool(Part):
     is_essential = True
-    must_happen = ("claim released",)
+    must_happen = ("claim released", "dedicated workers")
 
     def start(self):
         self._faults, self._master = self.world.part(StoreFaults), self.world.part(Master)
@@ -57,14 +62,50 @@ class Pool(Part):
         self._starting = None
         #: Each suspension takes a minute of the simulated time.
         self._suspensions_left = 2
-        self.workers = [self._new_worker() for _ in range(self.rng.randint(1, MAX_WORKERS))]
+        size = self.rng.randint(1, MAX_WORKERS)
+        self._has_table = size > 1 and self.world.chance(0.6, "dedicated workers")
+        self._groups = self._draw_groups()
+        self.workers = [self._new_worker(place) for place in range(size)]
+
+    def _draw_groups(self):
+        """Return the queues of each group."""
+        settings, queues = self._master.app.settings, self.world.queues
+        if self._has_table:
+            entries = [DedicatedQueue(queue) for queue in queues if self.world.chance(0.6)]
+            self.world.log("dedicated workers", " ".join(map(str, entries)))
+            settings = replace(settings, dedicated=tuple(entries))
+        return [list(dict(group.queues)) for group in divide(settings, queues).values()]
+
+    def change_table(self):
+        """Reload with another table. Each worker keeps its queues until it has finished its job."""
+        if self._has_table:
+            self._groups = self._draw_groups()
+            self._master.reload()
+
+    def _queues_at(self, place):
+        return self._groups[place % len(self._groups)]
+
+    def _replace(self, worker):
+        place = self.workers.index(worker)
+        self.workers[place] = self._new_worker(place)
+        return self.workers[place]
+
+    def _replace_if_old(self, worker):
+        """Let an idle worker leave if a reload has changed its group. Return the worker that has its place."""
+        if worker.session.unrecorded or worker.queues == self._queues_at(self.workers.index(worker)):
+            return worker
+        self.world.log("old worker leaves", worker.session.id)
+        self._master.collect(worker.child, code=0)
+        successor = self._replace(worker)
+        self._record(successor)
+        return successor
 
     def add_worker(self):
-        self.workers.append(self._new_worker())
+        self.workers.append(self._new_worker(len(self.workers)))
         return self.workers[-1]
 
-    def _new_worker(self):
-        app, child = self._master.app, self._master.fork()
+    def _new_worker(self, place):
+        app, child, queues = self._master.app, self._master.fork(), self._queues_at(place)
         runner = Runner(app.registry, app.settings, closes_connections=False)
         self.world.exits.callback(runner.close)
 
@@ -76,17 +117,17 @@ class Pool(Part):
         session = WorkerSession(
             self._store,
             runner,
-            self.world.queues,
+            queues,
             LEASE_MS,
             new_id,
             app.dead_hooks,
             is_stopping=lambda: self._faults.is_down,
         )
-        return Worker(session, child)
+        return Worker(session, child, queues)
 
     def actions(self):
         faults = {self.kill_worker: 2, self.suspend_worker: 0.3, self.release_claim: 0.5, self.cancel_running_job: 0.7}
-        return {self.work: 40, self.suspend_until_reap: 0.5, self.repeat_release: 1.5, **faults}
+        return {self.work: 40, self.suspend_until_reap: 0.5, self.repeat_release: 1.5, self.change_table: 0.5, **faults}
 
     # -- running jobs
 
@@ -100,8 +141,9 @@ class Pool(Part):
                 self._finish(worker)
                 return True
             self._record(worker)
-            queues = self.rng.sample(self.world.queues, len(self.world.queues))
-            return worker.run is None and any(self._start(worker, queue) for queue in queues)
+            if worker.run is None:
+                worker = self._replace_if_old(worker)
+                return any(self._start(worker, queue) for queue in self.rng.sample(worker.queues, len(worker.queues)))
         return False
 
     def _claim(self, worker, queue):
@@ -179,7 +221,8 @@ class Pool(Part):
 
     def release_claim(self, worker=None):
         """Claim a job and release it unstarted, as a worker does with its prefetched jobs."""
-        worker, queue = worker or self.rng.choice(self.workers), self.rng.choice(self.world.queues)
+        worker = worker or self.rng.choice(self.workers)
+        queue = self.rng.choice(worker.queues)
         if worker.outcome is None and not self._faults.is_down:
             with suppress(StoreError):
                 self._record(worker)
@@ -225,13 +268,13 @@ class Pool(Part):
             self.world.log("host disappears", worker.run.call)
             self._master.forget(worker.child)
             self._end(worker.run, "lost")
-        self.workers[self.workers.index(worker)] = self._new_worker()
+        self._replace(worker)
         self.world.tell("on_fault")
 
     def crash(self, worker):
         """Kill a worker whose job is no call."""
         self._master.collect(worker.child)
-        self.workers[self.workers.index(worker)] = self._new_worker()
+        self._replace(worker)
         self.world.tell("on_fault")
 
     def cancel_running_job(self):
@@ -269,7 +312,7 @@ class Pool(Part):
         def resume():
             world.log("lease renewed before the reap", worker.run.call)
             self._master.suspended.clear()
-            for queue in world.queues:
+            for queue in worker.queues:
                 world.operator.store.renew(queue, [worker.session.id], LEASE_MS)
 
         self._master.suspended.add(worker.child.pid)
