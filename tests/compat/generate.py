@@ -25,6 +25,7 @@ from .deployment import (
     V0_10,
     V0_11,
     V0_12,
+    V0_16,
     Deployment,
     releases_since,
 )
@@ -46,6 +47,7 @@ SNAPSHOTS = (
     *(f"{commit}-{store}-0_10" for commit in releases_since(V0_10) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_11" for commit in releases_since(V0_11) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_12" for commit in releases_since(V0_12) for store in ("spool", "redis")),
+    *(f"{commit}-{store}-0_16" for commit in releases_since(V0_16) for store in ("spool", "redis")),
 )
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"

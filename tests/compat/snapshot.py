@@ -47,6 +47,8 @@ def store_hashes(deployment):
         "<by-file>": import_hash("by-file", "load"),
         "<by-day>": import_hash("by-day", "stock"),
         "<by-hour>": import_hash("by-hour", "stock"),
+        "<by-bill>": import_hash("by-bill", "bill"),
+        "<by-shift>": import_hash("by-shift", "bill"),
         "<north>": import_hash("by-owner", "load_rows", "north", {"tenant": "north"}),
         "<south>": import_hash("by-owner", "load_rows", "south", {"tenant": "south"}),
         "<blobs>": hashlib.sha256(blob_store.encode()).hexdigest()[:8],
