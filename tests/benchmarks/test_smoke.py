@@ -29,6 +29,7 @@ NAMES = (
     "growth",
     "idle",
     "mapping",
+    "mixed",
     "promote",
     "schedules",
     "soak",
