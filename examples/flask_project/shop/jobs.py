@@ -56,5 +56,5 @@ deliver = webhooks.register(
     app,
     secrets=secrets_of,
     allow=config.WEBHOOKS_ALLOW,
-    endpoint_limit=2,  # A receiver that hangs can occupy only two workers.
+    endpoint_limit=2,  # A receiver that hangs can occupy only two of the 20 slots.
 )
