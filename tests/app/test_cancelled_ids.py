@@ -36,6 +36,7 @@ def test_following_the_advice_moves_a_job_and_keeps_it_cancellable(caplog):
         app.cancel(remind.options(job_id="cart-7").enqueue_in("1h", "old").id)
         remind.options(job_id="cart-7").enqueue_in("2h", "dropped")
         assert "save its ref.id for app.cancel()" in caplog.text
+        assert "debounce=" in caplog.text
         assert "unique=" not in caplog.text
 
         for cart in ("moved", "paid"):

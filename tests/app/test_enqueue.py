@@ -6,8 +6,9 @@ import asyncio
 import math
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
-from typing import Any
+from typing import Any, TypedDict
 from unittest.mock import ANY
+from uuid import UUID, uuid4
 
 import orjson
 import pytest
@@ -262,3 +263,24 @@ def test_async_handler_can_be_called_directly_or_enqueued(app: App, recorder: Re
     assert asyncio.run(double(4)) == 8
     double.enqueue(4)
     assert last_row(recorder) == {"job": "double", "args": [4]}
+
+
+def test_dict_that_would_arrive_changed_is_refused_with_advice_that_works():
+    class Row(TypedDict):
+        id: UUID
+        count: int
+
+    app, seen, row = App(), [], {"id": uuid4(), "count": 1}
+
+    @app.job
+    def untyped(row: dict): ...
+
+    def typed(row):
+        seen.append(row)
+
+    typed.__annotations__ = {"row": Row}
+    with app.testing(inline=True):
+        with pytest.raises(TypeError, match="use a TypedDict that lists every key"):
+            untyped.enqueue(row)
+        app.job(typed).enqueue(row)
+    assert seen == [row]
