@@ -39,3 +39,31 @@ def test_no_test_module_or_conftest_is_imported():
     parts = [(file, part) for file, name in imports if name.startswith("tests.") for part in name.split(".")]
     assert len(parts) > 100
     assert [(file, part) for file, part in parts if part.startswith("test_") or part == "conftest"] == []
+
+
+def used_names(path):
+    yield from imported_names(path)
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Attribute):
+            yield ast.unparse(node)
+
+
+@pytest.mark.gate
+def test_signatures_and_annotations_are_read_in_few_places():
+    """On Python 3.14, these raise NameError for a type that is imported only for type checkers."""
+    readers = {
+        "inspect.signature": {"core/arity.py"},
+        "inspect.Signature.from_callable": set(),
+        "inspect.getfullargspec": set(),
+        "inspect.get_annotations": set(),
+        "annotationlib.get_annotations": set(),
+        # Both modules report that error. Others use `ArgumentTypes.annotation`.
+        "typing.get_type_hints": {"core/arguments.py", "features/imports/annotations.py"},
+    }
+    found = {name: set() for name in readers}
+    for path in (ROOT / "batchq").rglob("*.py"):
+        if any(name.rpartition(".")[2] in path.read_text() for name in readers):
+            for name in readers.keys() & used_names(path):
+                found[name].add(path.relative_to(ROOT / "batchq").as_posix())
+    assert "core/arity.py" in found["inspect.signature"]
+    assert {(name, module) for name in readers for module in found[name] - readers[name]} == set()

@@ -5,9 +5,9 @@ Pools support SQLAlchemy 1.3 and later. The outbox needs 2.0, and calls `check_p
 
 from __future__ import annotations
 
-from inspect import signature
 from typing import TYPE_CHECKING, Any
 
+from batchq.core.arity import signature_of
 from batchq.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def check_private_names() -> None:
     from sqlalchemy.orm import Session, SessionTransaction
 
     def parameters(owner: type, method: str) -> list[str]:
-        return list(signature(getattr(owner, method)).parameters)[1:] if hasattr(owner, method) else []
+        return list(signature_of(getattr(owner, method)).parameters)[1:] if hasattr(owner, method) else []
 
     entry_type = str(SessionTransaction.__annotations__.get("_connections"))
     is_known = {

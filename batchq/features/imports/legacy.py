@@ -6,10 +6,9 @@ boundaries, which would skip that row and repeat another. `ReaderOptions.legacy`
 
 from __future__ import annotations
 
-import inspect
 from typing import Any
 
-from batchq.core.arity import Arity
+from batchq.core.arity import Arity, signature_of
 from batchq.core.options import ORDER_FIELDS
 from batchq.core.registry import HandlerSpec
 from batchq.features.imports.build import Build, Placed
@@ -51,4 +50,4 @@ def without_order_keys(build: Build) -> Build:
 
 def undecorated_arity(handler: HandlerSpec) -> Arity | None:
     """0.1.0 checked the arguments against the function behind the handler's decorators."""
-    return None if handler.batch else arity_of(inspect.signature(handler.function), handler.name)
+    return None if handler.batch else arity_of(signature_of(handler.function), handler.name)
