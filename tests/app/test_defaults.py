@@ -24,19 +24,22 @@ RELEASED = {
     "combines_filters": (False, True),
     "celery_limits": (False, True),
     "celery_loads_django": (False, True),
+    "refines_conversion": (False, False, True),
 }
 ARGUMENT = "App(defaults='0.16')"
 
 
-@pytest.mark.parametrize(("version", "column"), [(None, 0), ("0.1", 0), ("0.9", 0), ("0.15", 0), ("0.16", 1)])
+@pytest.mark.parametrize(
+    ("version", "column"), [(None, 0), ("0.1", 0), ("0.9", 0), ("0.15", 0), ("0.16", 1), ("0.17", 2)]
+)
 def test_released_defaults_never_change(version, column):
-    expected = {name: values[column] for name, values in RELEASED.items()}
-    assert asdict(defaults_of(version)) == expected | {"version": ("0.15", "0.16")[column]}
+    expected = {name: values[min(column, len(values) - 1)] for name, values in RELEASED.items()}
+    assert asdict(defaults_of(version)) == expected | {"version": ("0.15", "0.16", "0.17")[column]}
 
 
 @pytest.mark.parametrize("value", [0.16, True, "", "latest", "0.16.0", "v0.16", "0.016", " 0.16", "0.16\n"])
 def test_wrong_value_is_refused(value):
-    with pytest.raises(ConfigError, match=r'first two numbers of a release in quotes, such as "0\.16"'):
+    with pytest.raises(ConfigError, match=r'first two numbers of a release in quotes, such as "0\.17"'):
         App(defaults=value)
 
 

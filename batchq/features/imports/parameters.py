@@ -79,6 +79,11 @@ class Parameters:
         #: All that decides which rows fit: each parameter's kind, with "?" if it is optional.
         self.shape = {one.name: one.kind.name + ("" if one.default is one.empty else "?") for one in found}
 
+    def has_default(self, key: int | str) -> bool:
+        """Return whether the parameter at this position, or of this name, is optional."""
+        shapes = dict(enumerate(self.shape.values())) if isinstance(key, int) else self.shape
+        return any(shape.endswith("?") for one, shape in shapes.items() if one == key)
+
     def classes(self, name: str) -> set[Any]:
         """Return the classes that a parameter's annotation allows."""
         assert self._handler is not None

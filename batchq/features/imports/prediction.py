@@ -61,6 +61,8 @@ class Predictor:
 
     def _action(self, input_: Input, resources: ExitStack) -> str:
         plan = self._planner.plan(input_, resources)
+        if plan.action is Action.SKIP:
+            return "enqueue nothing, because the file was imported before, with other annotations"
         file = self._planner.changed_file(input_, plan, resources)
         if file is not None and plan.action is Action.COMPARE:
             verdict = file.examine()

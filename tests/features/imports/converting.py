@@ -7,7 +7,7 @@ from decimal import Decimal
 from typing import Annotated, Literal
 from uuid import UUID
 
-from pydantic import AfterValidator, PositiveFloat, PositiveInt
+from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, PositiveFloat, PositiveInt, WrapValidator
 
 from batchq import App, Dead
 from batchq.worker.runner import Runner
@@ -22,8 +22,13 @@ def with_database(function):
     return functools.wraps(function)(lambda *args, **kwargs: function("database", *args, **kwargs))
 
 
+def german(value):
+    return value.replace(".", "").replace(",", ".") if isinstance(value, str) else value
+
+
 NAMES = {one.__name__: one for one in (Color, Decimal, UUID, date, datetime, timedelta, with_database)}
-NAMES |= {"Cents": Cents, "Amount": Amount, "Literal": Literal}
+NAMES |= {"Cents": Cents, "Amount": Amount, "Literal": Literal, "Annotated": Annotated, "german": german}
+NAMES |= {one.__name__: one for one in (BeforeValidator, Field, PlainValidator, WrapValidator)}
 
 
 class Shop:

@@ -2,9 +2,11 @@
 
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from importlib.metadata import version
 from uuid import UUID
 
 import pytest
+from packaging.version import Version
 
 from batchq import App, ConfigError, ImportRefused, ImportStopped, State
 from tests.features.imports.converting import Color, Shop
@@ -45,7 +47,12 @@ def test_row_is_stored_as_an_enqueue_stores_its_values(shop):
             "11",
             "column Value: Invalid enum value 11, found '11'. Use one of: 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, …",
         ),
-        ("Literal['kg', None]", "None", "column Value: Invalid enum value 'None'. Use one of: 'kg'"),
+        pytest.param(
+            "Literal['kg', None]",
+            "None",
+            "column Value: Invalid enum value 'None'. Use one of: 'kg'",
+            marks=pytest.mark.skipif(Version(version("msgspec")) < Version("0.22"), reason="msgspec cannot inspect it"),
+        ),
         ("UUID", "7", "column Value: Invalid UUID, found '7'"),
         ("list[date]", "[1]", "column Value[0]: Expected `date`, got `int`"),
         ("float | bool", "1.200", "column Value: '1.200' can be read in more than one way. Write it like 1200 or 1.2"),

@@ -70,3 +70,15 @@ def test_several_files_share_a_total_and_a_rejects_file(spool: ImportFolder) -> 
     assert (total["event"], total["enqueued"], total["rejected"], total["rows"]) == ("total", 3, 3, 6)
     kept = [json.loads(line) for line in (spool.folder / "all.ndjson").read_bytes().splitlines()]
     assert [(entry["file"], entry["line"]) for entry in kept] == [(name, 3) for name in names]
+
+
+@pytest.mark.parametrize("flags", [(), ("--rejects", "bad.ndjson")])
+def test_command_skips_the_rejects_file_of_another_of_its_files(spool, flags):
+    spool.write("monday.ndjson", '{"id": 1}\n{"id": \n')
+    for _ in range(2):
+        files = sorted(path.name for path in spool.folder.glob("*.ndjson"))
+        done = spool.run("import", *files, "--job", "load", *flags)
+    [rejects] = set(files) - {"monday.ndjson"}
+    assert f"{rejects}: skipped" in done.err
+    assert len(spool.jobs()) == 1
+    assert spool.imported(rejects, "--job", "load")["enqueued"] == 1

@@ -5,6 +5,7 @@ Users write `int`, or `int?` if the column is optional. `--types handler` can ad
 - `str? as value`: an empty cell becomes null, and any other value, also of JSON or Parquet, stays as it is.
 - `int as str`, `int? as str?`: the job gets what it would get from a `str` or `str?` column, unless the worker would
   then read another value. Releases up to 0.8.0 left these columns to the worker, and their digests must stay valid.
+- `int as text`: the job gets the cell for its parameter's own validator. The type only helps to detect the spelling.
 """
 
 from __future__ import annotations
@@ -32,8 +33,18 @@ class Kind(NamedTuple):
         return self.is_optional and self.stored_as != "str"
 
     @property
+    def is_text(self) -> bool:
+        """Whether the reader converts no cell that has a value."""
+        return self.name == "str" or self.stored_as == "text"
+
+    @property
+    def reading(self) -> tuple[str, bool]:
+        """Two types with the same reading give the same value to a cell that is not empty."""
+        return ("str", False) if self.is_text else (self.name, self.keeps_text)
+
+    @property
     def reads_only_text(self) -> bool:
-        return self.stored_as in ("value", "str")
+        return self.stored_as in ("value", "str", "text")
 
     @property
     def keeps_text(self) -> bool:

@@ -1,0 +1,94 @@
+"""Finds the columns whose cells can reach the handler as another value, although no row is rejected."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from decimal import Decimal
+from itertools import islice
+from typing import Any, NamedTuple
+
+from batchq.core.cells import StoredNumber
+from batchq.core.defaults import Defaults, argument_for
+from batchq.core.registry import HandlerSpec
+from batchq.features.imports.annotations import allowed_classes, annotation_or_any, has_text_validator
+from batchq.features.imports.column_types import ColumnTypes
+from batchq.features.imports.mistakes import MAX_ROWS, restart_flags
+from batchq.features.imports.opener import Input
+from batchq.features.imports.readers.kinds import Kind
+from batchq.features.imports.readers.rows import Row, listed
+from batchq.features.imports.reports.queries import ImportRecord
+from batchq.features.imports.request import Options
+
+
+class _Column(NamedTuple):
+    name: str
+    key: int | str
+    kind: Kind
+    hint: Any
+    #: Its values in the first rows.
+    cells: list[Any]
+
+
+def find_wrong_values(
+    handler: HandlerSpec, defaults: Defaults, options: Options, input_: Input, record: ImportRecord, types: ColumnTypes
+) -> Iterator[str]:
+    """Yield a warning for each cause."""
+    if not (types.converts or handler.validate):
+        return
+    columns = _columns(handler, input_, record)
+    validated = [one for one in columns if has_text_validator(one.hint)]
+    restart = f"import it once with {restart_flags(options)}, which runs all its rows"
+    if names := [one.name for one in validated if not one.kind.is_text]:
+        if options.types not in (None, "handler"):
+            remedy = "To pass the text, leave the column out of --types."
+        elif defaults.refines_conversion:
+            remedy = f"The file keeps the types with which its import began. To pass the text, {restart}."
+        else:
+            remedy = f"With {argument_for('refines_conversion')}, it gets the text."
+        yield (
+            f"the validator of {listed(names)} gets a converted value instead of the cell's text, so one that parses "
+            f"text can turn 19,90 into 1990. {remedy}"
+        )
+    if names := [one.name for one in validated if one.kind.stored_as == "text" and _drops_points(handler, one)]:
+        yield (
+            f"the validator of {listed(names)} gets the workbook's numbers with a decimal point, and turns 19.9 into "
+            "199. If it expects a decimal comma, specify --decimal comma."
+        )
+    if handler.validate and types.follows_last_import and (names := [one.name for one in columns if _is_guessed(one)]):
+        yield (
+            f"each cell of {listed(names)} is converted without seeing its column, so 2.500 is always 2.5. A path or "
+            f"name keeps the column types of its last import. To read whole columns, {restart}."
+        )
+
+
+def _columns(handler: HandlerSpec, input_: Input, record: ImportRecord) -> list[_Column]:
+    """Return the columns that are passed to the handler."""
+    names = input_.sample.columns or input_.sample.numbers
+    rows = [row.value for row in islice(input_.sample.rows, MAX_ROWS) if isinstance(row, Row)]
+    named = [row if type(row) is dict else dict(zip(names, row, strict=False)) for row in rows]
+    passed = record.parameters or {name: name for name in names}
+    columns = []
+    for position, (name, parameter) in enumerate(passed.items()):
+        key = position if record.positional else parameter
+        kind, cells = Kind.parse(record.types.get(name, "str")), [row.get(name) for row in named]
+        columns.append(_Column(name, key, kind, annotation_or_any(handler, key), cells))
+    return columns
+
+
+def _drops_points(handler: HandlerSpec, column: _Column) -> bool:
+    """Whether the validator takes the point of a workbook's number for a thousands separator."""
+    converter = handler.types.cell_converter(column.key)
+    cell = next((one for one in column.cells if type(one) is StoredNumber and "." in one), None)
+    if converter is not None and cell is not None:
+        with suppress(Exception):
+            return bool(converter.read_cell(cell, "")[0] == Decimal(cell.replace(".", "")))
+    return False
+
+
+def _is_guessed(column: _Column) -> bool:
+    """Whether the worker converts text to a fraction, without knowing the column's decimal mark."""
+    classes = allowed_classes(column.hint)
+    if not column.kind.is_text or str in classes or has_text_validator(column.hint):
+        return False
+    return not classes.isdisjoint((float, Decimal)) and str in map(type, column.cells)
