@@ -13,7 +13,7 @@ from .mail import send_mail
 
 logger = logging.getLogger(__name__)
 
-app = App(settings.batchq_url, defaults="0.16", spool=BASE_DIR / "var" / "spool", timeout="30s")
+app = App(settings.batchq_url, defaults="0.17", spool=BASE_DIR / "var" / "spool", timeout="30s")
 # Jobs are written in the order's transaction, so a crash after the commit cannot lose them.
 use_outbox(app, engine, Base.metadata)
 

@@ -18,7 +18,7 @@ class FlaskContext(Middleware):
         return self.web.app_context()
 
 
-app = App(defaults="0.16")
+app = App(defaults="0.17")
 context = FlaskContext()
 app.add_middleware(context)
 
