@@ -12,7 +12,7 @@ from celery.backends.redis import RedisBackend
 from batchq.celery.messages import queue_name
 from batchq.celery.sender import Sender
 from batchq.errors import ConfigError, StoreError
-from batchq.stores.fallback.producer import fault_of
+from batchq.stores.spool_checks import fault_of_fallback
 
 
 class Client:
@@ -35,7 +35,7 @@ class Client:
         except BrokerError:
             settings = self._sender.app.settings
             has_fallback = settings.fallback and not settings.stores_in_spool
-            if not has_fallback or fault_of(settings.spool, ephemeral=settings.fallback_ephemeral):
+            if not has_fallback or fault_of_fallback(settings.spool, ephemeral=settings.fallback_ephemeral):
                 raise
             # Celery subscribes to a task's result before it sends the task.
             if isinstance(celery.backend, RedisBackend) and not celery.conf.task_ignore_result:

@@ -1,0 +1,95 @@
+"""Finds a spool that cannot keep jobs, before a job depends on it. Nothing here creates a file of the spool."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from batchq.core.config import Settings
+from batchq.core.mistakes import Mistake
+from batchq.errors import ConfigError, StoreError
+
+#: The file systems of a container's writable layer.
+CONTAINER_LAYERS = frozenset(("overlay", "aufs"))
+#: File systems that do not outlive the machine or the container.
+EPHEMERAL = CONTAINER_LAYERS | {"tmpfs", "ramfs", "rootfs", "devtmpfs"}
+
+CONTAINER_REMEDY = (
+    "mount a volume there in every container that uses it, or set BATCHQ_URL to a Redis server; to accept the loss "
+    "without this warning, set fallback_ephemeral = true"
+)
+
+
+def describe_container_spool(settings: Settings) -> str:
+    """Return the problem if the store is a spool in a container's own layer, or else an empty string.
+
+    A spool in the temporary folder is left out, because isolated pools, the demo and tests keep theirs there.
+    """
+    if not settings.store_url.startswith("spool:") or settings.fallback_ephemeral:
+        return ""
+    from batchq.spool.disk import fs
+
+    root = fs.real_path(settings.own_spool)
+    kind = fs.kind_of_fs(root)
+    if kind not in CONTAINER_LAYERS or _is_temporary(root):
+        return ""
+    return (
+        f"{root} is in a container's own layer ({kind}), so other containers cannot see its jobs, and they are lost "
+        "with this container"
+    )
+
+
+def _is_temporary(root: str) -> bool:
+    import tempfile
+
+    try:
+        return Path(root).is_relative_to(os.path.realpath(tempfile.gettempdir()))
+    except FileNotFoundError:
+        # No temporary folder can be written.
+        return False
+
+
+def spool_in_container(settings: Settings) -> Iterator[Mistake]:
+    if problem := describe_container_spool(settings):
+        yield Mistake("spool_in_container", None, f"The spool {problem}. To keep them, {CONTAINER_REMEDY}.")
+
+
+def fault_of_location(path: str, *, ephemeral: bool) -> str:
+    """Return why a path cannot hold the fallback spool, or an empty string if it can."""
+    from batchq.spool.disk import fs
+
+    existing = fs.real_path(path)
+    while not os.path.exists(existing):
+        existing = os.path.dirname(existing)
+    kind = fs.kind_of_fs(existing)
+    if kind in EPHEMERAL and not ephemeral:
+        return (
+            f"spool: {path} is on {kind}, which may be lost with this machine or container; set spool (BATCHQ_SPOOL) "
+            "to a path on a disk or volume, or fallback_ephemeral = true"
+        )
+    if not os.access(existing, os.W_OK | os.X_OK):
+        return f"spool: {existing} can't be written by this user; set BATCHQ_SPOOL, or change its owner"
+    return ""
+
+
+def fault_of_folder(path: str) -> str:
+    """Return the error that spooling a job would raise for the folder's owner, mode or contents, or an empty string."""
+    from batchq.spool.disk import fs
+
+    root = fs.real_path(path)
+    if not fs.is_there(root):
+        return ""
+    # Imported here because most producers have never created their spool.
+    from batchq.spool.disk.layout import check_usable
+
+    try:
+        check_usable(root)
+    except (ConfigError, StoreError) as error:
+        return str(error)
+    return ""
+
+
+def fault_of_fallback(path: str, *, ephemeral: bool) -> str:
+    """Return why the fallback spool would not take a job now, or an empty string."""
+    return fault_of_location(path, ephemeral=ephemeral) or fault_of_folder(path)
