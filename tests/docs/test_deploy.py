@@ -22,6 +22,7 @@ from tests.support.waiting import DEADLINE_S
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 UNIT = DEPLOY / "batchq.service"
+SYSTEM_STATE = Path("/var/lib/batchq")
 #: The longest time that a shutdown takes with the default settings.
 STOP_S = Settings().shutdown_timeout_ms / 1000 + LAST_GRACE_S
 
@@ -93,7 +94,7 @@ def test_deployment_files_use_only_existing_settings_and_commands(name: str) -> 
     text = (DEPLOY / name).read_text()
     known = {f"BATCHQ_{key.upper()}" for key in rules()}
     assert variables(text) <= known
-    called = re.findall(r'/batchq"?,? "?([\w-]+)', text)
+    called = re.findall(r'bin/batchq"?,? "?([\w-]+)', text)
     assert called
     assert set(called) <= set(COMMANDS)
 
@@ -120,12 +121,27 @@ def test_entry_point_raises_the_limit_of_open_files_and_keeps_its_pid() -> None:
 def test_containers_stop_with_sigterm_and_allow_enough_time() -> None:
     docker, kubernetes = (DEPLOY / "Dockerfile").read_text(), (DEPLOY / "kubernetes.yaml").read_text()
     assert "\nSTOPSIGNAL SIGTERM\n" in docker
-    assert re.search(r'^CMD \["/opt/venv/bin/batchq", "start", ', docker, re.MULTILINE)
+    assert re.search(r'^CMD \["/opt/venv/bin/batchq", "start"]', docker, re.MULTILINE)
     assert float(re.findall(r"--stop-timeout (\d+)", docker)[0]) > STOP_S + 5
     assert float(re.findall(r"terminationGracePeriodSeconds: (\d+)", kubernetes)[0]) > STOP_S + 5
     assert "\t" not in kubernetes
     # The probe must outlast the five-second timeout of `batchq ping`.
     assert float(re.findall(r"timeoutSeconds: (\d+)", kubernetes)[0]) > 5
+
+
+def test_compose_file_gives_every_process_one_store_and_a_lasting_spool() -> None:
+    model = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
+    services = model["services"]
+    assert variables(str(model)) <= {f"BATCHQ_{key.upper()}" for key in rules()}
+    for name in ("worker", "web", "dashboard"):
+        settings = load({}, environ=services[name]["environment"])
+        [(volume, place)] = (mount.split(":") for mount in services[name]["volumes"])
+        assert (settings.url, volume) == ("redis://redis:6379/0", "spool")
+        # An import keeps its state beside the spool.
+        assert Path(settings.spool).parent == Path(place) == SYSTEM_STATE
+    assert f"install -d -o batchq -g batchq {SYSTEM_STATE}\n" in (DEPLOY / "Dockerfile").read_text()
+    assert load({}, environ=services["worker"]["environment"]).dedicated
+    assert float(services["worker"]["stop_grace_period"].removesuffix("s")) > STOP_S + 5
 
 
 def test_documented_signals_match_those_that_the_master_handles() -> None:
@@ -138,7 +154,7 @@ def test_documented_signals_match_those_that_the_master_handles() -> None:
 
 def test_build_context_cannot_overwrite_the_image_environment() -> None:
     docker, kubernetes = (DEPLOY / "Dockerfile").read_text(), (DEPLOY / "kubernetes.yaml").read_text()
-    [workdir], [venv] = re.findall(r"WORKDIR (\S+)", docker), re.findall(r"-m venv (\S+)", docker)
+    [*_, workdir], [venv] = re.findall(r"WORKDIR (\S+)", docker), re.findall(r"-m venv (\S+)", docker)
     assert not Path(workdir, venv).is_relative_to(workdir)
     assert set(re.findall(r"([\w./]+)/bin/(?:batchq|pip)", docker + kubernetes)) == {venv}
     assert "**/.venv" in (DEPLOY.parent / ".dockerignore").read_text().split()
@@ -188,6 +204,6 @@ def test_pool_manifest_serves_its_probes_and_leaves_memory_to_the_containers_lim
     settings = load({}, environ={one["name"]: one["value"] for one in container["env"] if "value" in one})
     assert settings.metrics_port == container["ports"][0]["containerPort"]
     assert container["readinessProbe"]["httpGet"]["path"] == "/readyz"
-    assert "prometheus_client" in re.findall(r"pip install .*", (DEPLOY / "Dockerfile").read_text())[0]
+    assert "pip install prometheus_client" in (DEPLOY / "Dockerfile").read_text()
     assert settings.max_rss_hard_bytes is None
     assert container["resources"]["limits"]["memory"]
