@@ -100,8 +100,27 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory '*'
       - run: ${{ matrix.script }}
+        env:
+          CONTAINER_ENGINE: none  # This job is itself in a container. The next job runs that step.
       - uses: actions/upload-artifact@v4
         if: always()
         with:
           name: logs
           path: build
+
+  containers:
+    name: .ci/matrix containers (Docker)
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    env:
+      CONTAINER_ENGINE: docker
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/matrix containers
