@@ -12,6 +12,8 @@ from batchq.core.store import Store
 from batchq.errors import StoreError
 from batchq.stores.factory import open_store
 
+_HOW_TO_SERVE = "To serve it, name it in `queues` or with -q, together with the pool's other queues."
+
 
 def report_unused_queues(handled: Sequence[str], settings: Settings, *, is_reload: bool) -> None:
     """`handled` has the queues of the app's handlers, which a pool serves unless its settings name others."""
@@ -29,7 +31,7 @@ def report_unused_queues(handled: Sequence[str], settings: Settings, *, is_reloa
         for queue in sorted(suspects - used):
             why = f"No handler or job uses this queue.{near(queue, sorted(used))}"
             if queue in skipped:
-                why += " Its dedicated entry is skipped, unless you also name it in `queues`."
+                why += f" Its dedicated entry is skipped. {_HOW_TO_SERVE}"
             log.event("warning", "unused_queue", queue=queue, why=why)
         for queue in skipped:
             if queue in used:
@@ -48,8 +50,8 @@ def _used_queues(store: Store, handled: Sequence[str]) -> set[str]:
 def _report_skipped_entry(store: Store, queue: str) -> None:
     counts = store.stats(queue).counts
     waiting = counts["pending"] + counts["delayed"]
-    why = (
-        "This pool does not serve the queue, so it has no dedicated workers for it. To serve it, name it in `queues` "
-        "or with -q, together with the pool's other queues."
-    )
-    log.event("warning" if waiting else "info", "dedicated_skipped", queue=queue, waiting=waiting, why=why)
+    why = f"This pool does not serve the queue, so it has no dedicated workers for it. {_HOW_TO_SERVE}"
+    if waiting:
+        log.event("warning", "dedicated_skipped", queue=queue, waiting=waiting, why=why)
+    else:
+        log.event("info", "dedicated_skipped", queue=queue, waiting=0, why=why)

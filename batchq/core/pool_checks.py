@@ -29,6 +29,8 @@ def check_dedicated(registry: Registry, settings: Settings) -> None:
     for queue, _, concurrency in entries:
         if problem := _problem_of_entry(registry, groups[queue], settings.concurrency):
             raise ConfigError(f"dedicated: {queue} has a concurrency of {concurrency} (from {source}), but {problem}")
+    # `batchq check` asks this only of a pool with entries. Without them, it accepts what earlier releases accepted.
+    check_concurrency(registry, settings)
 
 
 def _refuse_unused_sizes(settings: Settings, entries: Iterable[DedicatedQueue]) -> None:
@@ -40,9 +42,14 @@ def _refuse_unused_sizes(settings: Settings, entries: Iterable[DedicatedQueue]) 
         entries = [entry._replace(processes=settings.process_bounds[1]) for entry in entries]
     if "concurrency" in keys:
         entries = [entry._replace(concurrency=settings.concurrency) for entry in entries]
+    source = settings.sources["dedicated"]
+    if source == "--dedicated":
+        remedy = f"replace {given} and every --dedicated with {as_flags(entries)}"
+    else:
+        remedy = f"replace {given} with {as_flags(entries)}, or add --dedicated none"
     raise ConfigError(
-        f"{keys[0]}: {given} would have no effect, because every served queue has dedicated workers (from "
-        f"{settings.sources['dedicated']}); replace {given} with {as_flags(entries)}, or add --dedicated none"
+        f"{keys[0]}: {given} would have no effect, because every served queue has dedicated workers (from {source}); "
+        f"{remedy}"
     )
 
 

@@ -87,6 +87,16 @@ def test_size_that_would_be_ignored_is_refused_with_flags_that_work(app):
         check_dedicated(app.registry, load({"BATCHQ_PROCESSES": "3"}, queues=["mail"], dedicated="mail"))
 
 
+def test_refusal_of_a_size_beside_the_flag_does_not_advise_a_further_flag(app):
+    with pytest.raises(ConfigError, match=r"replace -n and every --dedicated with --dedicated mail:processes=3$"):
+        check_dedicated(app.registry, load(queues=["mail"], dedicated="mail", processes="3"))
+
+
+def test_check_of_a_table_includes_the_main_workers(app):
+    with pytest.raises(ConfigError, match="concurrency: 9 jobs at once"):
+        check_dedicated(app.registry, load(dedicated="hooks", concurrency="9"))
+
+
 @pytest.mark.parametrize(
     ("value", "words"),
     [

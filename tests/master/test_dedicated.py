@@ -122,6 +122,7 @@ def test_skipped_entries_are_logged_and_their_jobs_stay(rig):
     assert service.pool.wait() == 0
     [unused] = service.pool.lines("unused_queue")
     assert "queue=mial" in unused
+    assert "together with the pool's other queues" in unused
     [hooks, optional] = (line for line in service.pool.log().splitlines() if "dedicated_skipped" in line)
     assert ("info" in hooks.lower(), "queue=hooks" in hooks) == (True, True)
     assert ("warn" in optional.lower(), "queue=optional waiting=1" in optional) == (True, True)
