@@ -171,6 +171,13 @@ def test_replacement_of_a_worker_gets_its_index(site):
         assert set(site.until_noted("index", 6)) == {0, 1}
 
 
+def test_pool_serves_a_queue_that_only_a_route_names(site):
+    append(site, "app.conf.task_routes = {'record': {'queue': 'mail'}}\n")
+    site.task("record").apply_async(["sent", "mails"], queue="mail")
+    assert "dedicated=mail" in site.burst("--dedicated", "mail")
+    assert site.notes("mails") == ["sent"]
+
+
 def test_priority_strategy_empties_the_queues_in_their_order(site):
     append(site, "app.conf.broker_transport_options['queue_order_strategy'] = 'priority'\n")
     append(site, "app.conf.task_queues = [project.Queue(name) for name in ('urgent', 'celery')]\n")
