@@ -209,3 +209,10 @@ def test_a_broken_queue_is_not_shown_as_an_outage(redis_server, prefix):
     assert poller.snapshot.down_since is None
     assert key in poller.snapshot.message
     assert poller.snapshot.queues["good"].stats.counts["delayed"] == 1
+
+
+def test_slots_of_two_dedicated_queues_fit_in_80_columns() -> None:
+    current = snapshot(3, 8)
+    current.masters[0]["workers"] += [worker(8, dedicated="mail"), worker(9, dedicated="webhooks", concurrency=200)]
+    lines = [line.plain.rstrip() for line in screen(current, View(), 80, 24, 1.0)]
+    assert "10 workers on 1 host, busy: main workers 8 of 8, mail 1 of 1, webhooks 1 of 200" in lines
