@@ -275,6 +275,16 @@ def test_stop_says_how_many_jobs_it_interrupted(redis_rig: Rig, start_flags, sto
     assert (redis_rig.store.masters(), list(redis_rig.folder.glob("pool.pid*"))) == ([], [])
 
 
+@pytest.mark.parametrize("flags", [(), ("--pid-file", "pool.pid")])
+def test_pool_that_a_signal_has_stopped_leaves_no_report_and_no_file(redis_rig: Rig, flags) -> None:
+    redis_rig.app(APP)
+    pool = redis_rig.start("--shutdown-timeout", "0", *flags)
+    redis_rig.until_started(redis_rig.enqueue("run", 3600))
+    assert pool.stop() == 0
+    assert pool.lines("stopped")[0].endswith(" interrupted=1")
+    assert (redis_rig.store.masters(), list(redis_rig.folder.glob("pool.pid*"))) == ([], [])
+
+
 def test_error_for_several_masters_gives_a_command_that_reaches_them(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     pools = [redis_rig.start() for _ in range(2)]
