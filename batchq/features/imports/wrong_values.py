@@ -48,7 +48,7 @@ def find_wrong_values(
             remedy = f"With {argument_for('refines_conversion')}, it gets the text."
         yield (
             f"the validator of {listed(names)} gets a converted value instead of the cell's text, so one that parses "
-            f"text can turn 19,90 into 1990. {remedy}"
+            f"text can turn 19,90 into 1990. {remedy} If it expects the converted value, make it an AfterValidator."
         )
     if names := [one.name for one in validated if one.kind.stored_as == "text" and _drops_points(handler, one)]:
         yield (

@@ -1,10 +1,11 @@
 """An edit of a handler's annotations repeats no finished file, and never leaves out a row silently."""
 
+import warnings
 from decimal import Decimal
 
 import pytest
 
-from batchq import ImportRefused
+from batchq import ImportRefused, Retry, Snooze
 from batchq.core.clock import SYSTEM
 from tests.features.imports.converting import Color, Shop
 from tests.features.imports.helpers import purge
@@ -173,3 +174,30 @@ def test_repeated_upload_warns_that_nothing_ran(place):
         shop.send(TABLE)
     assert shop.imported.warnings == ["in.csv: this file was imported before, so its rows did not run again."]
     assert shop.send(TABLE, only_changed=True).warnings == []
+
+
+def test_repeated_call_does_not_raise_if_warnings_are_errors(shop):
+    shop.deploy(FLOAT).send(TABLE)
+    with warnings.catch_warnings(action="error"):
+        summary = shop.send(TABLE)
+    assert (summary.counts.earlier, len(summary.warnings), len(shop.work())) == (2, 1, 2)
+
+
+@pytest.mark.parametrize("interruption", [Retry(after=1), Snooze(1)], ids=["retry", "snooze"])
+@pytest.mark.parametrize("is_own", [True, False])
+def test_job_that_starts_again_warns_only_of_an_import_that_is_older_than_itself(shop, interruption, is_own):
+    app, seen = shop.deploy(FLOAT).app, []
+
+    @app.job(name="read")
+    def read():
+        seen.append(shop.send(TABLE).warnings)
+        if len(seen) == 1:
+            raise interruption
+
+    with app.testing() as jobs:
+        if not is_own:
+            shop.send(TABLE)
+            jobs.run_for("1m")
+        read.enqueue()
+        jobs.run_for("1m")
+    assert list(map(len, seen)) == ([0, 0] if is_own else [1, 1])

@@ -151,6 +151,7 @@ def test_validator_that_gets_a_converted_value_causes_a_warning(shop, defaults, 
     summary = shop.send("n;total\n1;19,90\n", types=types)
     assert "the validator of total gets a converted value" in summary.warnings[0]
     assert remedy in summary.mistakes[0]
+    assert "make it an AfterValidator" in summary.mistakes[0]
     assert shop.send("n;total\n1;19,90\n", only_changed=True, types=types).mistakes == []
 
 
