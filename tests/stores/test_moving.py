@@ -65,7 +65,7 @@ def test_export_says_what_it_cannot_carry(rig):
 
 def test_manuals_move_by_replication_keeps_workflows_callbacks_order_and_schedules(serve, rig_on):
     old, new = serve("--repl-diskless-sync-delay", "0"), serve()
-    manual = (Path(__file__).parents[2] / "docs/redis.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/reference/recovery.md").read_text()
     follow, promote = re.findall(r"`(REPLICAOF [^`]+)`", manual)
     before = rig_on(old)
     enqueue_linked_jobs(before)

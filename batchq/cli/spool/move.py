@@ -1,7 +1,7 @@
 """`batchq spool forward --database`: waiting work moves to Redis, and the past stays in the spool.
 
 Each step first writes to Redis and then changes the spool, so the command can be killed and repeated at any point.
-docs/reference/stores.md states the treatment of every table.
+spool/FORMAT.md states the treatment of every table.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ def callbacks(store):
 
 
 def test_manual_states_the_treatment_of_every_table():
-    page = (Path(__file__).parents[3] / "docs/reference/stores.md").read_text()
+    page = (Path(__file__).parents[3] / "spool/FORMAT.md").read_text()
     section = page.partition("## Moving from a spool to Redis")[2].partition("\n## ")[0]
     cells = re.findall(r"^\|[^|]+\| (?:Moves?|Stays?)\b[^|]*\|([^|]+)\|$", section, re.MULTILINE)
     with closing(connect_in_memory()) as db:
