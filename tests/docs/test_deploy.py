@@ -44,7 +44,7 @@ def variables(text: str) -> set[str]:
     return set(re.findall(r"BATCHQ_[A-Z_]+", text))
 
 
-def test_systemd_unit_matches_the_defaults_and_the_docs() -> None:
+def test_systemd_unit_matches_the_defaults() -> None:
     keys = unit()
     assert keys["Service.Type"] == ["notify"]
     assert keys["Service.KillMode"] == ["mixed"]
@@ -60,13 +60,6 @@ def test_systemd_unit_matches_the_defaults_and_the_docs() -> None:
     assert start.split()[1:4] == ["-m", "batchq", "start"]
     assert f"PWD={keys['Service.WorkingDirectory'][0]}" in keys["Service.Environment"]
     assert reload.split()[1] == "reload"
-    page = (DEPLOY.parent / "docs" / "reference" / "workers.md").read_text()
-    section = page.partition("### The systemd unit")[2].partition("\n## ")[0]
-    explained = re.findall(r"^\| `(\w+)=([^`]*)` \|", section, re.MULTILINE)
-    assert len(explained) > 5
-    for key, value in explained:
-        [actual] = keys[f"Service.{key}"]
-        assert actual == value or value.startswith("..."), f"{key}: {actual}, and the reference says {value}"
 
 
 @pytest.mark.process

@@ -63,7 +63,7 @@ def limits():
         constants("core.checkpoint", "MAX_CURSOR_BYTES"),
         constants("core.checkpoint", "MAX_MESSAGE_CHARS"),
         [job.ERROR_MAX],
-        constants("core.transcript", "MAX_BYTES"),
+        constants("core.transcript", "MAX_LINES", "MAX_BYTES"),
         constants("core.config", "MAX_PROCESSES", "MAX_CONCURRENCY"),
         constants("stores.redis.transport.pool", "MAX_LINKS"),
         constants("spool.inbox_format", "MAX_FILE_LINES", "MAX_FILE_BYTES"),
