@@ -1,6 +1,11 @@
 """No row is lost, repeated or cut if the file or the app changes during an import.
 
-"Running an import again" in docs/reference/import-details.md lists the changes that can still skip or repeat rows.
+A changed app can still skip or repeat rows in these cases:
+
+- The app rejects a row that was enqueued in the last half second before an interruption.
+- Rows are over 2 KB, and their groups, sequences or unique keys change in length.
+- The import has more rejected rows than the store keeps, ids of another handler, or a rejected JSON row of over 64 KiB.
+- Envelopes move to another queue that the import uses, or a packed import's handler accepts other JSON rows.
 """
 
 import os
