@@ -41,21 +41,23 @@ def test_follow_warns_of_cancelled_rows(spool, removed):
 
 
 @pytest.mark.parametrize(
-    ("folder", "parameters", "lost"),
+    ("folder", "parameters", "rename", "lost"),
     [
-        ("year=2026/country=DE", "**row", "year, country"),
-        ("year=2026/country=DE", "sku, country='US'", "country"),
-        ("country=DE", "sku", None),
-        ("sku=a", "**row", None),
-        ("run=7/export", "**row", None),
+        ("year=2026/country=DE", "sku, year=0, country='US'", {}, "year, country"),
+        ("year=2026/country=DE", "sku, country='US'", {}, "country"),
+        ("day=2026-01-31", "**row", {}, None),
+        ("country=DE", "sku", {}, None),
+        ("country=DE", "country", {"sku": "country"}, None),
+        ("sku=a", "sku", {}, None),
+        ("run=7/export", "sku, run=0", {}, None),
     ],
 )
-def test_column_in_the_name_of_a_parquet_folder_causes_a_warning(spool, recwarn, folder, parameters, lost):
+def test_column_in_the_name_of_a_parquet_folder_causes_a_warning(spool, recwarn, folder, parameters, rename, lost):
     path = spool.folder / folder / "part-0.parquet"
     path.parent.mkdir(parents=True)
     write_parquet(Table.from_pydict({"sku": Array(["a"], DataType.string())}), file := io.BytesIO())
     path.write_bytes(file.getvalue())
-    imported = Shop(spool).deploy(parameters).app.import_file(path, "load")
+    imported = Shop(spool).deploy(parameters).app.import_file(path, "load", rename=rename)
     warned = [str(one.message) for one in recwarn if one.category is UserWarning]
     assert (imported.summary.counts.enqueued, len(warned)) == (1, bool(lost))
     assert all(f"folders are not read: {lost}." in message for message in warned)
