@@ -1,4 +1,12 @@
-"""Full queues and the fallback spool. Promise: a full queue affects no other, and spooled jobs are forwarded."""
+"""Full queues and the fallback spool. Promise: a full queue affects no other, and spooled jobs are forwarded.
+
+The promise has these rare exceptions, which docs/guarantees.md only summarizes:
+
+- A durable job with a rate or an `expires` deadline keeps its worker while its child's Cluster node is down. Enough
+  such jobs can occupy all workers of a pool.
+- Some files in a spool's inbox, such as those that other programs write, have no queue in their file name. A large
+  number of these files can slow down enqueue calls in any queue, if the calls use a sequence or the `ordered` setting.
+"""
 
 from batchq.stores.fallback import forward
 from batchq.stores.redis.transport.connect import PROBE_EVERY_S

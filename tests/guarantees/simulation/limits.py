@@ -1,4 +1,17 @@
-"""Limits, their overrides, and circuit breakers. Promise: they hold. `retries.py` checks that they only delay."""
+"""Limits, their overrides, and circuit breakers. Promise: they hold. `retries.py` checks that they only delay.
+
+The promise has these rare exceptions, which docs/guarantees.md only summarizes:
+
+- In a queue with a limit of its own, webhooks can wait behind jobs that were enqueued later.
+- Waiting jobs can start seconds late after a cancellation or a crash. If a worker crashes, the jobs that a rate had
+  allowed it to start still count towards that rate, even if they never started. A batch handler's unstarted jobs also
+  count if the worker stops between two calls of the handler. A job's `cost` is also not always refunded.
+- While a queue's only master process is suspended, as by `SIGSTOP`, a job that becomes due can start up to six seconds
+  late for each queue of the pool. A second pool for the same queues prevents that delay.
+- Waiting jobs can take more than five minutes to follow a changed limit if there are thousands of keys, or if workers
+  with the old code still run. batchq does not notice a new `key` function as long as that function gives the first
+  waiting job the same key as before.
+"""
 
 from math import inf
 from typing import NamedTuple

@@ -1,4 +1,11 @@
-"""Failing handlers, delays and expiry. Promise: no job runs more often, earlier or later than its options allow."""
+"""Failing handlers, delays and expiry. Promise: no job runs more often, earlier or later than its options allow.
+
+The promise has these rare exceptions, which docs/guarantees.md only summarizes:
+
+- If several threads of a worker hang, each kill uses an attempt of only one job, and the others start again at once.
+  Give network calls their own timeout, or set `dead_on=JobTimeout`, which ends all that have timed out.
+- A job that blocks the event loop can be restarted without end.
+"""
 
 from math import inf
 

@@ -1,4 +1,15 @@
-"""Durable steps. Promise: a saved step does not run again, and each signal is received once, in order."""
+"""Durable steps. Promise: a saved step does not run again, and each signal is received once, in order.
+
+The promise has these rare exceptions, which docs/guarantees.md only summarizes:
+
+- If Redis loses a job and the job is sent again, its steps run again, each with the same `step_key`. A row of an
+  import, or a job from another program's inbox file, gets new keys instead.
+- A Redis Cluster's failover can undo a step whose value a child on another node has already received, even with
+  `enqueue_confirm`. The step runs again, but the child keeps the first value.
+- If a loop resumes from a checkpoint and repeats a name, it gets an earlier step's result or signal again.
+- A cancellation can end an undo that sleeps, waits or calls `invoke` after a failure. The pool then logs
+  `step_not_undone`, unless the handler's `except` block has caught `SignalTimeout`.
+"""
 
 from collections import Counter
 from contextlib import suppress

@@ -1,4 +1,10 @@
-"""Unique jobs and debounce. Promise: a call is dropped only for another job, and never for an older call."""
+"""Unique jobs and debounce. Promise: a call is dropped only for another job, and never for an older call.
+
+The promise has these rare exceptions, which docs/guarantees.md only summarizes:
+
+- Suppose that another transaction has written a debounced call to the outbox. If you make a call with the same key
+  before that transaction has committed and sent its jobs, either call may count as the newer one.
+"""
 
 from tests.guarantees.simulation.world import Part
 
