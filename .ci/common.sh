@@ -168,7 +168,7 @@ static_checks() {
   local commands=('ruff check .' 'ruff format --check .' lint-imports 'mypy --cache-dir "$CACHES/linux"'
     'mypy --platform darwin --cache-dir "$CACHES/darwin"'
     'mypy --platform win32 --cache-dir "$CACHES/windows" --follow-imports skip batchq/host/windows.py'
-    'mkdocs build --strict -q')
+    'mkdocs build --strict')
   for number in "${!commands[@]}"; do
     CACHES=$mypy_caches PATH=$PWD/.venv/bin:$PATH bash -c "${commands[number]}" >"$output-$number" 2>&1 &
     pids+=($!)
