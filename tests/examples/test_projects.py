@@ -37,6 +37,16 @@ def test_documented_commands_send_a_receipt(name, tmp_path):
     assert re.findall("^To: (.*)", output, re.MULTILINE) == ["ada@example.org"]
 
 
+@pytest.mark.process
+@pytest.mark.parametrize("name", SHOPS)
+def test_variable_moves_the_spool_to_a_containers_volume(name, tmp_path):
+    volume = tmp_path / "volume"
+    project = Project(name, tmp_path, BATCHQ_SPOOL=str(volume))
+    project.run(f"{project.batchq} pause mail")
+    assert (volume / "queue.db").exists()
+    assert not (project.folder / "var/spool").exists()
+
+
 ORDER = """
 from django.core.management import call_command
 from django.test import Client

@@ -11,6 +11,7 @@ class Settings(BaseSettings):
 
     database_url: str = f"sqlite+aiosqlite:///{BASE_DIR / 'shop.db'}"
     batchq_url: str | None = None
+    batchq_spool: str | None = None
     mail_from: str
     smtp_host: str = ""
     smtp_port: int = 25

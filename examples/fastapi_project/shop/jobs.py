@@ -13,7 +13,8 @@ from .mail import send_mail
 
 logger = logging.getLogger(__name__)
 
-app = App(settings.batchq_url, defaults="0.17", spool=BASE_DIR / "var" / "spool", timeout="30s")
+spool = settings.batchq_spool or BASE_DIR / "var" / "spool"
+app = App(settings.batchq_url, defaults="0.17", spool=spool, timeout="30s")
 # Jobs are written in the order's transaction, so a crash after the commit cannot lose them.
 use_outbox(app, engine, Base.metadata)
 

@@ -14,7 +14,11 @@ MAIL_FROM = os.environ["MAIL_FROM"]
 SMTP_HOST = os.environ.get("SMTP_HOST", "")
 SMTP_PORT = int(os.environ.get("SMTP_PORT", "25"))
 
-BATCHQ = {"url": os.environ.get("BATCHQ_URL"), "spool": BASE_DIR / "var" / "spool", "timeout": "30s"}
+BATCHQ = {
+    "url": os.environ.get("BATCHQ_URL"),
+    "spool": os.environ.get("BATCHQ_SPOOL") or BASE_DIR / "var" / "spool",
+    "timeout": "30s",
+}
 WEBHOOKS_ALLOW = os.environ.get("WEBHOOKS_ALLOW", "")
 
 LOGGING = {
