@@ -132,6 +132,15 @@ def test_project_without_a_build_system_or_a_lock_file_gets_its_dependencies(hos
     assert_runs_a_job(host, tag)
 
 
+def test_code_in_src_is_installed_without_a_build_system(host, tag, project):
+    copy_batchq(project / "vendor/batchq")
+    (project / "src").mkdir()
+    (project / "app").rename(project / "src/app")
+    (project / "pyproject.toml").write_text(PROJECT.format('"batchq @ file:///build/vendor/batchq"'))
+    build(project, tag)
+    assert_runs_a_job(host, tag)
+
+
 def test_installable_project_is_installed_with_bytecode_and_a_folder_for_the_spool(host):
     shell = host.start(network="none", command=["sleep", "600"])
     assert shell.execute("id", "-u").text == "10001"
