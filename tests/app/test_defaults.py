@@ -25,6 +25,7 @@ RELEASED = {
     "celery_limits": (False, True),
     "celery_loads_django": (False, True),
     "refines_conversion": (False, False, True),
+    "serves_routed_queues": (False, False, True),
 }
 ARGUMENT = "App(defaults='0.16')"
 

@@ -65,6 +65,19 @@ def batched(requests):
 app.conf.accept_content = ["json"]
 """
 
+ROUTED = """
+import batchq
+from celery import signals
+
+app.conf.task_routes = {"record": {"queue": "mail"}, "routed": {"queue": "gpu"}}
+options = app.conf.broker_transport_options
+options["batchq_app"] = batchq.App(app.conf.broker_url, prefix=options["global_keyprefix"] + "bq", defaults="0.17")
+
+@signals.celeryd_after_setup.connect
+def leave_out(**_):
+    app.amqp.queues.deselect(["gpu"])
+"""
+
 
 def append(site, source):
     with (site.folder / "shop.py").open("a") as file:
@@ -171,7 +184,26 @@ def test_replacement_of_a_worker_gets_its_index(site):
         assert set(site.until_noted("index", 6)) == {0, 1}
 
 
-def test_pool_serves_a_queue_that_only_a_route_names(site):
+def test_routed_queue_is_left_to_another_pool_if_celery_would_leave_it(site):
+    queues = site.app.amqp.Queues([])
+    is_left = queues["mail"].name not in queues.consume_from
+    append(site, "app.conf.task_routes = {'record': {'queue': 'mail'}}\n")
+    site.task("record").apply_async(["sent", "mails"], queue="mail")
+    assert ("not in task_queues: mail." in site.burst()) == is_left
+    assert site.notes("mails") == ([] if is_left else ["sent"])
+    assert "not in task_queues" not in site.burst("-q", "mail")
+    assert site.notes("mails") == ["sent"]
+
+
+def test_newer_defaults_serve_the_routed_queues_that_no_receiver_deselects(site):
+    append(site, ROUTED)
+    site.task("record").apply_async(["sent", "mails"], queue="mail")
+    site.task("record").apply_async(["drawn", "mails"], queue="gpu")
+    assert "not in task_queues" not in site.burst()
+    assert site.notes("mails") == ["sent"]
+
+
+def test_pool_serves_a_dedicated_queue_that_only_a_route_names(site):
     append(site, "app.conf.task_routes = {'record': {'queue': 'mail'}}\n")
     site.task("record").apply_async(["sent", "mails"], queue="mail")
     assert "dedicated=mail" in site.burst("--dedicated", "mail")

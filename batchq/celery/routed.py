@@ -1,0 +1,39 @@
+"""Finds the queues that only a route or a task's `queue` option names, which Celery 5.7 does not consume by default."""
+
+from __future__ import annotations
+
+from celery import Celery
+
+from batchq.celery.messages import queue_name
+from batchq.core.config import Settings
+from batchq.core.defaults import Defaults, argument_for
+
+
+def select_routed_queues(celery: Celery, settings: Settings, defaults: Defaults) -> None:
+    """Select those that the defaults or `dedicated` ask for. Another pool may be the only one that can run the rest."""
+    queues = celery.amqp.queues
+    for name in _unselected(celery):
+        if defaults.serves_routed_queues or settings.entry_for(queue_name(name)):
+            queues.select_add(queues[name])
+
+
+def routed_queue_warnings(celery: Celery, defaults: Defaults) -> list[str]:
+    """Call this after the init signals, whose receivers may select queues."""
+    names = _unselected(celery)
+    if not names or defaults.serves_routed_queues:
+        return []
+    warning = (
+        f"This pool does not serve these queues, which are not in task_queues: {', '.join(names)}. Their tasks wait "
+        "for another pool. To serve them, add them to task_queues, or let batchq_app name an "
+        f"{argument_for('serves_routed_queues')}. To choose this pool's queues and hide this warning, use -q."
+    )
+    return [warning]
+
+
+def _unselected(celery: Celery) -> list[str]:
+    """Return no queue if the app or -q has made a selection."""
+    queues = celery.amqp.queues
+    if queues._consume_from is not None:
+        return []
+    declared = celery.amqp.Queues(celery.conf.task_queues)
+    return [name for name in queues if name not in queues.consume_from and name not in declared]
