@@ -87,6 +87,8 @@ def limits():
         constants(f"{readers}.parquet_rows", "MAX_PAGES") + constants(f"{readers}.parquet_footer", "MAX_FOOTER"),
         constants("features.imports.reports.queries", "MAX_STORED_ROWS", "MAX_STORED_BYTES"),
         constants(f"{readers}.rows", "RAW_MAX"),
+        constants("features.imports.reports.table_xlsx", "MAX_ROWS"),
+        constants("features.imports.corrections.spreadsheet", "MAX_CELL"),
         constants("features.imports.packs", "MAX_ROWS", "MAX_BYTES"),
         constants("webhooks.handler", "PER_HOST"),
         [import_module("batchq.ingress.sources").Source.__dataclass_fields__["max_body"].default],
