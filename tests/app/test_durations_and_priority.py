@@ -88,6 +88,7 @@ def test_handler_priority_applies_to_imports(app, urgent, tmp_path, given, expec
     assert sorted(job.priority for job in app.jobs()) == [expected, expected, 9]
 
 
+@pytest.mark.filterwarnings("ignore:.*this file was imported before")
 def test_import_is_recognized_after_its_handler_gets_a_priority(tmp_path):
     (tmp_path / "rows.csv").write_text("n\n1\n")
     for priority in (0, 5):

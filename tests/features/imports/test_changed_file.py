@@ -327,7 +327,7 @@ def test_file_that_returns_runs_again_in_a_test(tmp_path):
     def store_row(qty, **_):
         loaded.append(qty)
 
-    with app.testing() as jobs:
+    with app.testing() as jobs, pytest.warns(UserWarning, match="imported before"):
         for qty in "1211211":
             path.write_text(rows([1], n1=f"{qty},ok"))
             app.import_file(path, store_row)
