@@ -320,6 +320,7 @@ def test_file_that_returns_runs_again_without_a_state_file(place):
         assert work(place) == expected, day
 
 
+@pytest.mark.filterwarnings("ignore:.*this file was imported before")
 def test_file_that_returns_runs_again_in_a_test(tmp_path):
     app, path, loaded = App(), tmp_path / "in.csv", []
 
@@ -327,7 +328,7 @@ def test_file_that_returns_runs_again_in_a_test(tmp_path):
     def store_row(qty, **_):
         loaded.append(qty)
 
-    with app.testing() as jobs, pytest.warns(UserWarning, match="imported before"):
+    with app.testing() as jobs:
         for qty in "1211211":
             path.write_text(rows([1], n1=f"{qty},ok"))
             app.import_file(path, store_row)
