@@ -31,6 +31,9 @@ app = App()
 
 @app.job
 def save(): ...
+
+@app.job(queue="mail")
+def send(): ...
 """
 
 
@@ -51,4 +54,4 @@ def test_each_database_without_the_option_is_named(tmp_path, command):
 def test_django_without_the_option_is_advised_to_run_one_worker(tmp_path):
     assert "with -n 1" in output_of(tmp_path, (5, 0), "start -n 2 --burst")
     assert "SQLite database" not in output_of(tmp_path, (5, 0), "start -n 1 --burst")
-    assert "or `dedicated`" in output_of(tmp_path, (5, 0), "start -n 1 --dedicated default --burst")
+    assert "or `dedicated`" in output_of(tmp_path, (5, 0), "start -n 1 --dedicated mail --burst")
