@@ -2,7 +2,7 @@
 
 Each case imports a CSV file, and then drains it with one worker whose handler does nothing. The figures are the CPU
 time of the importer and the pool together, with their start-up, and without that of Redis. One app has the defaults of
-0.16 and no options. The other has `validate=True`, and is imported with `--types handler`. They take turns.
+0.17 and no options. The other has `validate=True`, and is imported with `--types handler`. They take turns.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ FILES = {
 
 def write_case(folder: Path, types: list[str], rows: int) -> None:
     parameters = ", ".join(f"c{place}: {name}" for place, name in enumerate(types))
-    (folder / "converting.py").write_text(APP.format(arguments='defaults="0.16"', options="", parameters=parameters))
+    (folder / "converting.py").write_text(APP.format(arguments='defaults="0.17"', options="", parameters=parameters))
     (folder / "validating.py").write_text(APP.format(arguments="", options="validate=True", parameters=parameters))
     with (folder / "rows.csv").open("w") as file:
         print(*(f"c{place}" for place in range(len(types))), sep=",", file=file)
