@@ -22,10 +22,13 @@ def routed_queue_warnings(celery: Celery, defaults: Defaults) -> list[str]:
     names = _unselected(celery)
     if not names or defaults.serves_routed_queues:
         return []
+    # A list of only the missing queues would replace the default queue.
+    all_names = [*celery.amqp.queues.consume_from, *names]
     warning = (
         f"This pool does not serve these queues, which are not in task_queues: {', '.join(names)}. Their tasks wait "
-        "for another pool. To serve them, add them to task_queues, or let batchq_app name an "
-        f"{argument_for('serves_routed_queues')}. To choose this pool's queues and hide this warning, use -q."
+        f"for another pool. To serve them too, list all of these in task_queues: {', '.join(all_names)}. Or let "
+        f"batchq_app name an {argument_for('serves_routed_queues')}. To keep the pool's present queues and hide this "
+        "warning, name them with -q."
     )
     return [warning]
 

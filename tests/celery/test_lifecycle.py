@@ -189,7 +189,9 @@ def test_routed_queue_is_left_to_another_pool_if_celery_would_leave_it(site):
     is_left = queues["mail"].name not in queues.consume_from
     append(site, "app.conf.task_routes = {'record': {'queue': 'mail'}}\n")
     site.task("record").apply_async(["sent", "mails"], queue="mail")
-    assert ("not in task_queues: mail." in site.burst()) == is_left
+    output = site.burst()
+    assert ("not in task_queues: mail." in output) == is_left
+    assert ("list all of these in task_queues: celery, media:hd, mail." in output) == is_left
     assert site.notes("mails") == ([] if is_left else ["sent"])
     assert "not in task_queues" not in site.burst("-q", "mail")
     assert site.notes("mails") == ["sent"]
