@@ -130,6 +130,7 @@ class Scenario:
 
 @pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:line .* is valid now", "ignore:line .* is rejected, but")
+@pytest.mark.filterwarnings("ignore:.*this file was imported before")
 @pytest.mark.parametrize("seed", asked_seeds("0-19"))
 def test_each_row_is_one_job_or_one_rejection(place, seed, monkeypatch):
     settings = {"prefix": place.prefix, "spool": str(place.folder / "fallback"), "durability": "process"}
