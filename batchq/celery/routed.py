@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from celery import Celery
 
 from batchq.celery.messages import queue_name
 from batchq.core.config import Settings
-from batchq.core.defaults import Defaults, argument_for
+from batchq.core.defaults import Defaults
 
 
 def select_routed_queues(celery: Celery, settings: Settings, defaults: Defaults) -> None:
@@ -17,18 +19,16 @@ def select_routed_queues(celery: Celery, settings: Settings, defaults: Defaults)
             queues.select_add(queues[name])
 
 
-def routed_queue_warnings(celery: Celery, defaults: Defaults) -> list[str]:
+def routed_queue_warnings(celery: Celery, served: Collection[str], defaults: Defaults) -> list[str]:
     """Call this after the init signals, whose receivers may select queues."""
     names = _unselected(celery)
     if not names or defaults.serves_routed_queues:
         return []
-    # A list of only the missing queues would replace the default queue.
-    all_names = [*celery.amqp.queues.consume_from, *names]
+    all_names = [*served, *map(queue_name, names)]
     warning = (
         f"This pool does not serve these queues, which are not in task_queues: {', '.join(names)}. Their tasks wait "
-        f"for another pool. To serve them too, list all of these in task_queues: {', '.join(all_names)}. Or let "
-        f"batchq_app name an {argument_for('serves_routed_queues')}. To keep the pool's present queues and hide this "
-        "warning, name them with -q."
+        f"for another pool. To serve them too, start the pool with `-q {','.join(all_names)}`. To leave them out and "
+        f"hide this warning, use `-q {','.join(served)}`."
     )
     return [warning]
 

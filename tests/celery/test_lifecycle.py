@@ -191,7 +191,7 @@ def test_routed_queue_is_left_to_another_pool_if_celery_would_leave_it(site):
     site.task("record").apply_async(["sent", "mails"], queue="mail")
     output = site.burst()
     assert ("not in task_queues: mail." in output) == is_left
-    assert ("list all of these in task_queues: celery, media:hd, mail." in output) == is_left
+    assert ("start the pool with `-q celery,media_hd,mail`." in output) == is_left
     assert site.notes("mails") == ([] if is_left else ["sent"])
     assert "not in task_queues" not in site.burst("-q", "mail")
     assert site.notes("mails") == ["sent"]
