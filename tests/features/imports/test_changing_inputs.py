@@ -110,6 +110,7 @@ def test_import_stops_if_longer_group_names_move_the_ends_of_its_chunks(spool):
     assert sorted(int(job.kwargs["n"]) for job in spool.jobs()) == list(range(900))
 
 
+@pytest.mark.filterwarnings("ignore:.*this file was imported before")
 @pytest.mark.parametrize("meanwhile", ["crash", "second host"])
 def test_row_that_stopped_a_strict_import_runs_once_after_the_app_is_repaired(spool, monkeypatch, meanwhile):
     monkeypatch.setattr(chunked, "__defaults__", (5, 1 << 20))
@@ -148,6 +149,7 @@ def test_daily_export_keeps_the_update_of_a_row_that_waits_for_a_retry(spool):
     assert (summary["code"], summary["enqueued"]) == (0, 1)
 
 
+@pytest.mark.filterwarnings("ignore:.*this file was imported before")
 def test_repeated_import_without_jobs_names_the_remedy_after_the_app_is_repaired(spool):
     path = spool.folder / spool.write("rows.csv", "shop,amount\nnew,1\n")
     regions = {}
