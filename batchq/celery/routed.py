@@ -28,7 +28,8 @@ def routed_queue_warnings(celery: Celery, served: Collection[str], defaults: Def
     warning = (
         f"This pool does not serve these queues, which are not in task_queues: {', '.join(names)}. Their tasks wait "
         f"for another pool. To serve them too, start the pool with `-q {','.join(all_names)}`. To leave them out and "
-        f"hide this warning, use `-q {','.join(served)}`."
+        f"hide this warning, use `-q {','.join(served)}`. With -q, a pool serves only the queues that you name, so add "
+        "any new queue there too."
     )
     return [warning]
 
