@@ -34,7 +34,7 @@ class Backoff(Protocol):
     def cap_ms(self) -> int: ...
 
     def delay_ms(self, attempt: int, error: BaseException | None = None, rng: random.Random | None = None) -> int:
-        """The delay before the next attempt, in whole milliseconds, never negative."""
+        """Return the delay before the next attempt, in whole milliseconds. It is never negative."""
         ...
 
 
@@ -61,7 +61,7 @@ class Curve:
     has_own_cap: bool = False
 
     def base_ms(self, attempt: int) -> int:
-        """The clamped delay without jitter."""
+        """Return the delay without jitter, limited to the cap."""
         n = max(1, attempt)
         if not self.doubling:
             return min(self.steps_ms[min(n, len(self.steps_ms)) - 1], self.cap_ms)

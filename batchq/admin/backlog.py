@@ -81,7 +81,7 @@ def count_by(scan: Scan, by: str, limit: int | None = None) -> Shares:
 
 
 def _status_filter(job: Job) -> dict[str, str] | None:
-    """A masked name, or several names, have no filter."""
+    """Return the filter for the jobs with this job's status. A masked name, or several names, have no filter."""
     if not job.waits_for:
         return {"status": str(status_of(job))}
     return {"waits_for": job.waits_for[0]} if describe_status(job) == f"waiting for {job.waits_for[0]}" else None

@@ -77,7 +77,10 @@ class Failures:
         return sorted(self._groups.values(), key=lambda one: (-one.count, -one.last_ms, one.id))
 
     def add(self, outlines: Iterable[Outline], limited: Container[str] = ()) -> None:
-        """`limited` has the ids of the jobs that wait for a limit or a circuit."""
+        """Count each job that has an error in its group.
+
+        `limited` has the ids of the jobs that wait for a limit or a circuit.
+        """
         for job in outlines:
             if not job.kind:
                 continue

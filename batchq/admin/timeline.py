@@ -80,7 +80,10 @@ class Timeline(NamedTuple):
         return [row._replace(step=row.step._replace(name=mask_text(row.step.name))) for row in rows]
 
     def _call(self, store: Store, call: SavedCall) -> StepRow:
-        """An `invoke` has its child's current state, which the parent may not know yet."""
+        """Return the row of a saved call.
+
+        An `invoke` has its child's current state, which the parent may not know yet.
+        """
         step, end = call.step, call.child_end
         if call.child is None:
             return self.step(call.position, step)

@@ -122,7 +122,7 @@ def _policy(
 
 
 def _handler(name: str, app: str | None) -> tuple[Curve | Called, int]:
-    """The policy and the attempts of a handler. Raises AppError, UnknownHandler."""
+    """Return a handler's backoff policy and its number of attempts. Raises AppError or UnknownHandler."""
     loaded, settings, _ = load({"app": app}, "batchq backoff --job NAME --app module:app")
     spec = loaded.registry.get(name)
     return spec.backoff or DEFAULT, spec.max_attempts or settings.max_attempts

@@ -16,7 +16,10 @@ _HOW_TO_SERVE = "To serve it, name it in `queues` or with -q, together with the 
 
 
 def report_unused_queues(handled: Sequence[str], settings: Settings, *, is_reload: bool) -> None:
-    """`handled` has the queues of the app's handlers, which a pool serves unless its settings name others."""
+    """Warn of queues in the settings that nothing uses, and of skipped `dedicated` entries.
+
+    `handled` has the queues of the app's handlers, which a pool serves unless its settings name others.
+    """
     served = dict(settings.queues) or handled
     dedicated = [entry.queue for entry in settings.dedicated]
     # A reload does not repeat the warning for a served queue, but nothing else would show a skipped entry.

@@ -43,14 +43,17 @@ def warns_if_awaited(function: F) -> F:
 
 
 def _awaits(caller: FrameType) -> bool:
-    """An instruction has two bytes, and an inline cache appears as instructions with the opcode 0."""
+    """Return whether the caller's next instruction awaits the result of its call.
+
+    An instruction has two bytes, and an inline cache appears as instructions with the opcode 0.
+    """
     start = caller.f_lasti + 2
     return caller.f_code.co_code[start : start + _LOOK_AHEAD_BYTES : 2].lstrip(b"\0").startswith(_GET_AWAITABLE)
 
 
 @functools.cache
 def _awaitable_subclass(kind: type) -> type:
-    """Awaiting an instance returns it, with its original class."""
+    """Return a subclass whose instances can be awaited. Awaiting one returns it, with its original class."""
 
     def resolve(self: object) -> Generator[None, None, object]:
         yield from ()

@@ -39,7 +39,10 @@ _NONE = Checkpoint()
 
 
 def pack_checkpoint(enqueued_ms: int, cursor: bytes, progress: Progress | None, logs: Sequence[str] = ()) -> bytes:
-    """`cursor` is already JSON. `logs` are the latest lines of the running attempt."""
+    """Return the JSON object of a checkpoint.
+
+    `cursor` is already JSON. `logs` are the latest lines of the running attempt.
+    """
     data = b'{"t":%d,"progress":%b,"cursor":%b' % (enqueued_ms, orjson.dumps(progress and [*progress]), cursor)
     return b'%b,"logs":%b}' % (data, orjson.dumps(logs)) if logs else data + b"}"
 
@@ -56,7 +59,10 @@ def parse_logs(record: bytes, enqueued_ms: int, token: int) -> tuple[str, ...]:
 
 
 def parse_checkpoint(record: bytes | None, enqueued_ms: int | None = None) -> Checkpoint:
-    """A damaged record reads as empty. So does that of an earlier job with the same id, which 0.1.0 may have left."""
+    """Return the cursor and the progress in a stored record.
+
+    A damaged record reads as empty. So does that of an earlier job with the same id, which 0.1.0 may have left.
+    """
     if not record:
         return _NONE
     try:

@@ -79,7 +79,10 @@ def _is_sent(model: Any, name: str) -> bool:
 
 
 def in_visible_order(value: Any, subclasses: list[Any]) -> Any:
-    """`move_to_end` does not reorder the storage of an OrderedDict, but copying does."""
+    """Return the value, or a copy if an OrderedDict in it is stored out of order.
+
+    `move_to_end` does not reorder the storage of an OrderedDict, but copying does.
+    """
     if any(isinstance(one, OrderedDict) and list(one) != list(dict.keys(one)) for one in subclasses):
         return deepcopy(value)
     return value
@@ -99,7 +102,10 @@ def as_dict_annotation(annotation: Any) -> Any:
 
 
 def build_dict(annotation: Any, items: dict[Any, Any]) -> Any:
-    """A function cannot be sent, so the factory of a defaultdict is the annotated class of its values."""
+    """Return the items as the annotated kind of dict.
+
+    A function cannot be sent, so the factory of a defaultdict is the annotated class of its values.
+    """
     kind = get_origin(annotation) or annotation
     if kind is not defaultdict:
         return kind(items)

@@ -31,7 +31,10 @@ def cgroup_quota(root: Path = Path("/sys/fs/cgroup"), membership: Path = Path("/
 
 
 def _read_quota(folder: Path, *files: str) -> int | None:
-    """An unlimited group has the quota "max" in cgroup v2, and -1 in v1."""
+    """Return a cgroup's quota in whole CPUs, or None.
+
+    An unlimited group has the quota "max" in cgroup v2, and -1 in v1.
+    """
     try:
         quota, period = (int(word) for file in files for word in (folder / file).read_text().split())
     except (OSError, ValueError):

@@ -51,7 +51,10 @@ class Override:
         return describe_limits(self.code_limit, self.code_rate, self.code_period_ms)
 
     def tags(self, name: str, owner: str) -> list[str]:
-        """`name` is that of the limiter, and `owner` that of its handler, or "queue NAME"."""
+        """Return the tags under which the stores keep this override.
+
+        `name` is that of the limiter, and `owner` that of its handler, or "queue NAME".
+        """
         kinds = {"all": name == owner, "rate": self.rate, "limit": self.limit}
         return [f"{kind} {owner}" for kind, applies in kinds.items() if applies]
 

@@ -43,7 +43,10 @@ def intended_handler(job: Job) -> str | None:
 
 
 def may_have_statuses(stats: QueueStats) -> bool:
-    """A job that sleeps, waits or is parked was snoozed, and is delayed without being blocked or limited."""
+    """Return whether any of the queue's jobs may have a status.
+
+    A job that sleeps, waits or is parked was snoozed, and is delayed without being blocked or limited.
+    """
     return bool(stats.totals["snoozed"]) and stats.counts["delayed"] > stats.blocked + stats.limited
 
 

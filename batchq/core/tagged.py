@@ -53,7 +53,10 @@ def needs_tag(value: Any) -> bool:
 
 
 def _is_standard(dtype: Any) -> bool:
-    """The name of an extension type, such as float8_e5m2, may be invalid or may be that of another type."""
+    """Return whether a dtype can be rebuilt from its name.
+
+    The name of an extension type, such as float8_e5m2, may be invalid or may be that of another type.
+    """
     try:
         return bool(_DTYPE.fullmatch(dtype.str) and sys.modules["numpy"].dtype(dtype.str) == dtype)
     except TypeError:

@@ -103,7 +103,7 @@ class Transcript:
             self._bar = self._text = b""
 
     def _current(self) -> list[_Line]:
-        """A message that follows a bar gets a line of its own."""
+        """Return the line that is being written. A message that follows a bar gets a line of its own."""
         bar = [_Line(self._bar, is_bar=True)] if self._bar else []
         return [*bar, _Line(self._text)] if self._text or not bar else bar
 

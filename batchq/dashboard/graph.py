@@ -38,7 +38,10 @@ class GraphLayout(NamedTuple):
 
 
 def _dependencies(steps: Sequence[StepInfo]) -> dict[int, set[int]]:
-    """A step that depends on another also waits for the steps that the other added, so it is drawn after those."""
+    """Return the steps that each step is drawn after, by index.
+
+    A step that depends on another also waits for the steps that the other added, so it is drawn after those.
+    """
     added = defaultdict(list)
     for step in steps:
         added[step.added_by].append(step.index)
@@ -78,7 +81,7 @@ def _rows(column: list[StepInfo], level: dict[int, int]) -> list[list[StepInfo]]
 
 
 def lay_out(steps: Sequence[StepInfo]) -> GraphLayout:
-    """`steps` are all steps of a workflow, in order."""
+    """Place the nodes and edges of a workflow's graph. `steps` are all steps of a workflow, in order."""
     parents = _dependencies(steps)
     level: dict[int, int] = {}
     for index in TopologicalSorter(parents).static_order():

@@ -22,7 +22,10 @@ _STATUS = {State.ACTIVE: "RUNNING", State.COMPLETED: "SUCCESSFUL", State.DEAD: "
 
 
 def task_result(task: Any, job: Job, started_ms: int | None = None) -> Any:
-    """`started_ms` is the start of the running attempt, which only its worker knows."""
+    """Return Django's TaskResult for a job.
+
+    `started_ms` is the start of the running attempt, which only its worker knows.
+    """
     attempts = [entry for entry in reversed(job.errors) if entry.get("kind") != "Interrupted"]
     failures = [_task_error(entry) for entry in attempts]
     workers = {entry.get("attempt"): entry.get("worker", "") for entry in attempts}

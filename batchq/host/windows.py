@@ -31,7 +31,10 @@ _move_file.restype = wintypes.BOOL
 
 
 def _retry_while_held(call: Callable[[], _T], path: str) -> _T:
-    """A file that another program holds causes the same error as a missing permission."""
+    """Retry a call for a short time while it raises PermissionError.
+
+    A file that another program holds causes the same error as a missing permission.
+    """
     for pause_s in _PAUSES_S:
         with suppress(PermissionError):
             return call()
@@ -44,25 +47,28 @@ def _retry_while_held(call: Callable[[], _T], path: str) -> _T:
 
 
 def open_file(path: str, flags: int, mode: int = 0o600, *, dir_fd: int | None = None) -> int:
-    """A new file gets the access rules of its folder, whatever the mode."""
+    """Open a file, unless it is a symbolic link. A new file gets the access rules of its folder, whatever the mode."""
     if os.path.islink(path):
         raise OSError(errno.ELOOP, "Is a symbolic link", path)
     return _retry_while_held(lambda: os.open(path, flags | os.O_BINARY, mode, dir_fd=dir_fd), path)
 
 
 def open_private(path: str, flags: int) -> int:
-    """The file is only as private as its folder. The manual says so."""
+    """Open a file, which is only as private as its folder. The manual says so."""
     return open_file(path, flags)
 
 
 def open_without_waiting(path: str, flags: int) -> int:
-    """Opening a named pipe never waits here. It fails if the pipe has no server."""
+    """Open a file. Opening a named pipe never waits here, but fails if the pipe has no server."""
     return open_file(path, flags)
 
 
 @contextmanager
 def _at_offset(fd: int, offset: int) -> Iterator[None]:
-    """No other thread may use the descriptor during the block."""
+    """Move the file's position to an offset, and restore it afterwards.
+
+    No other thread may use the descriptor during the block.
+    """
     position = os.lseek(fd, 0, os.SEEK_CUR)
     os.lseek(fd, offset, os.SEEK_SET)
     try:
@@ -82,7 +88,7 @@ def write_at(fd: int, data: bytes, offset: int) -> int:
 
 
 def map_file(fd: int) -> bytearray:
-    """This makes a copy, because a mapped file cannot be replaced."""
+    """Return a copy of a file's content, because a mapped file cannot be replaced."""
     content = bytearray()
     while block := read_at(fd, 1 << 20, len(content)):
         content += block
@@ -111,12 +117,12 @@ def touch(fd: int, path: str) -> None:
 
 
 def lock(fd: int) -> None:
-    """This locks the first byte, which nobody else can then read. In an empty file, it lies beyond the end."""
+    """Lock the first byte, which nobody else can then read. In an empty file, it lies beyond the end."""
     msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
 
 
 def close_lock(fd: int) -> None:
-    """Closing alone may release the lock only some time later."""
+    """Release the lock, and close its file. Closing alone may release the lock only some time later."""
     try:
         msvcrt.locking(fd, msvcrt.LK_UNLCK, 1)
     finally:

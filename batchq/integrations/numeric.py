@@ -84,7 +84,10 @@ def count_fork() -> None:
 
 
 def let_numba_abort() -> None:
-    """In a direct child, numba raises SIGTERM instead of computing, and returns garbage if the process survives."""
+    """Let SIGTERM end a child that was forked after numba started.
+
+    In a direct child, numba raises SIGTERM instead of computing, and returns garbage if the process survives.
+    """
     if _forks_since_numba == 1:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 

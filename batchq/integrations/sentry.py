@@ -97,7 +97,10 @@ def reporting(error: BaseException | None, keys: Mapping[str, Any]) -> Iterator[
 
 
 def _use_trace_of(sdk: Any, scope: Any) -> None:
-    """A trace on the current scope would hide that of the isolation scope."""
+    """Give the current scope the trace of this one.
+
+    A trace on the current scope would hide that of the isolation scope.
+    """
     sdk.Scope.get_current_scope()._propagation_context = scope._propagation_context
 
 

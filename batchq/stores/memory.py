@@ -69,7 +69,7 @@ class MemoryDatabase:
             self.undelivered.add((kind, queue))
 
     def check_room(self) -> None:
-        """The memory store has no size limit."""
+        """Do nothing, because the memory store has no size limit."""
 
 
 class PipeWaiter:
@@ -145,7 +145,7 @@ class MemoryStore(SqlStore):
         return PipeWaiter(self._database, "timer", queues)
 
     def before_fork(self) -> None:
-        """An in-memory database holds no file locks, so it can stay open."""
+        """Leave the database open, because one in memory holds no file locks."""
 
     def close(self) -> None:
         """Keep the jobs, so that they can be inspected after a test harness has closed."""

@@ -66,7 +66,7 @@ class ProcessMemory(NamedTuple):
 
     @classmethod
     def of(cls, pid: int) -> Self:
-        """Before Linux 5.3, only the resident size is known."""
+        """Measure a process's memory. Before Linux 5.3, only the resident size is known."""
         kib = {name: int(size) for name, size in _SIZES.findall(_read(Path(f"/proc/{pid}/smaps_rollup")))}
         if "Pss_Anon" in kib:
             share = kib["Pss_Anon"] + kib["Pss_Shmem"] + kib["SwapPss"]

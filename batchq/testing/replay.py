@@ -83,7 +83,7 @@ class _CheckedSteps(ConcurrentSteps):
         super()._suspend(waiting)
 
     def _audit(self, children: Mapping[str, ChildCall]) -> None:
-        """A snapshot does not have the job's children."""
+        """Do nothing, because a snapshot does not have the job's children."""
 
     def _value_of_wait(self, saved: SavedStep) -> Any:
         self._stop_at_position()

@@ -21,7 +21,7 @@ class DeliveryTypes(ArgumentTypes):
         self._has_signature = signature is not None
 
     def own_parameters(self) -> list[Parameter]:
-        """A delivery checks its arguments itself."""
+        """Return no parameters, because a delivery checks its arguments itself."""
         return []
 
     def pack(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:

@@ -30,7 +30,10 @@ def enqueue(
     max_pending: int = 0,
     called_us: int = 0,
 ) -> Results:
-    """Raises ConfigError or QueueFull, and the caller must then roll back."""
+    """Insert the jobs, unless their idempotency key has been used.
+
+    Raises ConfigError or QueueFull, and the caller must then roll back.
+    """
     if key is not None and not _use_key(tx, key, retention.idempotency_ttl_ms):
         return Results([ResultCode.AGAIN] * len(jobs))
     return insert(tx, jobs, called_us=called_us, max_pending=max_pending)

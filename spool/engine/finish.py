@@ -50,7 +50,10 @@ _REMEMBER = sql("INSERT OR REPLACE INTO gone(queue,id,until) VALUES(?,?,?)")
 def completed(
     tx: QueueTransaction, jobs: Sequence[JobColumns], outcomes: Mapping[str, Completed], retention: RetentionPeriods
 ) -> None:
-    """`outcomes` has those with a result or a retention, by id. Of a deleted job, only a workflow gets the result."""
+    """Count the jobs as completed, and retain or delete them.
+
+    `outcomes` has those with a result or a retention, by id. Of a deleted job, only a workflow gets the result.
+    """
     if not jobs:
         return
     tx.counters["completed"] += len(jobs)
@@ -68,7 +71,10 @@ def completed(
 
 
 def dead(tx: QueueTransaction, jobs: Sequence[JobColumns], *, on_dead: bool = False) -> None:
-    """The jobs' notes have their reasons. With `on_dead`, the jobs are queued for the application's hooks."""
+    """Move the jobs to the dead state.
+
+    The jobs' notes have their reasons. With `on_dead`, the jobs are queued for the application's hooks.
+    """
     if not jobs:
         return
     tx.db.executemany(_KEEP, [(DEAD, tx.now, job.noted, job.seq) for job in jobs])

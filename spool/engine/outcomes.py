@@ -137,5 +137,5 @@ def _count(tx: QueueTransaction, job: JobRecord, outcome: Unsuccessful) -> _Effe
 
 
 def _due_after(tx: QueueTransaction, delay_ms: int) -> int:
-    """An outcome is never refused, so a delay that is too long is shortened."""
+    """Return when a delay ends. An outcome is never refused, so a delay that is too long is shortened."""
     return min(fire_ms(tx.now_us, max(0, delay_ms)), MAX_FIRE_MS)

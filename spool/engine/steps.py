@@ -89,7 +89,10 @@ def signal(tx: QueueTransaction, job_id: str, new: NewSignal) -> Appended:
 
 
 def _deliver(tx: QueueTransaction, state: State, job: JobRecord, new: NewSignal) -> Appended:
-    """A signal without a name resumes the job, whatever it waits for."""
+    """Append a signal to the journal, and resume the job if it waits for that signal.
+
+    A signal without a name resumes the job, whatever it waits for.
+    """
     names = waits_for(tx, job) if state is State.DELAYED and job.at != delayed.BLOCKED else None
     if names is not None and new.name in ("", *names):
         resume_now(tx, job)
@@ -182,7 +185,7 @@ def waits_for(tx: QueueTransaction, job: JobRecord) -> tuple[str, ...] | None:
 
 
 def read(database: Database, queue: str, job_id: str, skip: int) -> JournalPart:
-    """An entry that is missing reads as empty."""
+    """Return a journal's entries after the first `skip`. An entry that is missing reads as empty."""
     now_ms = database.clock.now_us() // 1000
     found: dict[int, bytes] = dict(database.query(_ENTRIES, (queue, job_id, skip)))
     return JournalPart(now_ms, [found.get(n, b"") for n in range(skip + 1, skip + len(found) + 1)])

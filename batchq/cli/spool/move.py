@@ -89,7 +89,10 @@ def _warn_of_newer_jobs(spool: SpoolStore, store: RedisStore) -> None:
 
 
 def _paused_before_move(spool: SpoolStore) -> list[str]:
-    """A move pauses every queue, so a repeated one could not tell which the user had paused."""
+    """Return the queues that the user had paused, and save that list.
+
+    A move pauses every queue, so a repeated one could not tell them apart.
+    """
     if saved := spool.expiring_value(_PAUSED_KEY):
         return list(orjson.loads(saved))
     paused = [name for name in spool.queues() if spool.stats(name).paused]
@@ -98,7 +101,10 @@ def _paused_before_move(spool: SpoolStore) -> list[str]:
 
 
 def _warn_of_pauses(spool: SpoolStore, store: RedisStore, paused: list[str]) -> None:
-    """A pause does not move, because the user may have paused the queue only for the move."""
+    """Warn of queues that were paused in the spool, but are not in Redis.
+
+    A pause does not move, because the user may have paused the queue only for the move.
+    """
     if queues := [name for name in paused if not store.stats(name).paused]:
         say(
             f"batchq: warning: these queues were already paused in the spool, but are not paused in Redis: "
@@ -108,7 +114,10 @@ def _warn_of_pauses(spool: SpoolStore, store: RedisStore, paused: list[str]) -> 
 
 
 def _move_circuits(spool: SpoolStore, store: RedisStore, queue: str) -> None:
-    """Closing a circuit here makes its jobs ready, so that in Redis they wait for the circuit and not for a time."""
+    """Move a queue's open circuits from the spool to Redis.
+
+    Closing a circuit here makes its jobs ready, so that in Redis they wait for the circuit and not for a time.
+    """
     open_until = {state.name: state.until_ms for state in store.gates(queue, closed=False)}
     for state in spool.gates(queue, closed=False):
         for_ms = state.until_ms - spool.now_ms()

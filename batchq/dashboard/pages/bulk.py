@@ -89,7 +89,10 @@ def imports(context: Context) -> Values:
 
 
 def _shown_cells(record: ImportRecord, row: list[str]) -> ShownCells:
-    """The row must be redacted already, so that a mark reveals nothing."""
+    """Return a failed row's cells for display, and which are at fault.
+
+    The row must be redacted already, so that a mark reveals nothing.
+    """
     cells = row[len(FAILED_COLUMNS) :]
     width = len(record.columns)
     padded = cells[:width] + [""] * (width - len(cells))
@@ -108,7 +111,10 @@ def _masked(header: list[str], row: list[str]) -> list[str]:
 
 
 def failed_rows(context: Context, *, as_xlsx: bool) -> bytes:
-    """The table must be exact to be imported again, so it is refused where it would have to be redacted."""
+    """Return an import's failed rows as a CSV or XLSX file.
+
+    The table must be exact to be imported again, so it is refused where it would have to be redacted.
+    """
     found = require_import(context)
     advice = f"Use batchq imports {found.id} --failed FILE."
     if context.redactor.hook:

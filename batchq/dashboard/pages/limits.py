@@ -36,7 +36,10 @@ class ShownLimiter(NamedTuple):
 
 
 def show_limiter(context: Context, limiter: Limiter) -> ShownLimiter:
-    """A limiter's key comes from its jobs' arguments, so it is hidden unless the hook leaves it in a waiting job."""
+    """Return a limiter as the dashboard may show it.
+
+    A limiter's key comes from its jobs' arguments, so it is hidden unless the hook leaves it in a waiting job.
+    """
     (queue, gate), store = limiter, context.raw_store
     handler, _, key = gate.name.partition(":")
     if key and context.redactor.hook:

@@ -187,5 +187,8 @@ def _insert(table: DjangoTable, entry: sender.OutboxEntry) -> None:
 
 
 def _send(table: DjangoTable, keep_alive: sender.OutboxEntry) -> None:
-    """The first callback of a transaction sends all its jobs, so that they share their queries."""
+    """Send the connection's unsent jobs.
+
+    The first callback of a transaction sends all, so that they share their queries.
+    """
     sender.send(table, [entry for one in _unsent.pop(table.connection, []) if (entry := one()) is not None])

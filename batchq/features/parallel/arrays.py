@@ -38,7 +38,10 @@ def contents_of(array: Any) -> tuple[object, ...]:
 
 
 def with_zero_padding(value: Any) -> Any:
-    """The bytes between the fields of a NumPy record are arbitrary, but its pickle includes them."""
+    """Return a NumPy record array with its padding set to zero, and any other value unchanged.
+
+    The bytes between the fields of a NumPy record are arbitrary, but its pickle includes them.
+    """
     numpy = sys.modules.get("numpy")
     if numpy is None or type(value) is not numpy.ndarray or not (names := value.dtype.names):
         return value

@@ -42,7 +42,10 @@ class ItemClasses:
         self._unrecorded: list[str] = []
 
     def keep_results(self) -> None:
-        """The request is saved, because this run may be interrupted before it has met every class."""
+        """Keep the saved results of every known class, even if it has changed.
+
+        The request is saved, because this run may be interrupted before it has met every class.
+        """
         self._classes = {name: digests._replace(keeps_results=True) for name, digests in self._classes.items()}
         self._save(self._classes)
 

@@ -86,7 +86,7 @@ class GroupRunner:
     _deadline_ns: int = field(default=0, init=False)
 
     def run(self, number: int) -> None:
-        """The handler."""
+        """Run the items of a group that have no result yet, and then notify the map. This is the job's handler."""
         try:
             descriptor = os.open(path := f"{self.folder}/{number}.group", os.O_RDWR | os.O_APPEND)
         except FileNotFoundError:

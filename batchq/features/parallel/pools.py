@@ -61,7 +61,7 @@ class MapPool(LocalPool):
         multiprocessing.share_queues(self._callers_queues)
 
     def _start_watching(self) -> None:
-        """The map's loop checks the master, and raises its failure."""
+        """Do nothing, because the map's loop checks the master and raises its failure."""
 
     @property
     def folder(self) -> str:

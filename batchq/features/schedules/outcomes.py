@@ -59,7 +59,7 @@ class Outcomes(NamedTuple):
 
 
 def parse_outcomes(data: bytes) -> Outcomes:
-    """A missing or damaged record reads as an empty one."""
+    """Parse a schedule's record of outcomes. A missing or damaged record reads as an empty one."""
     try:
         fields = orjson.loads(data)
         runs = (
@@ -148,7 +148,7 @@ def record_expired(store: Store, queue: str, ids: Sequence[str]) -> None:
 
 @contextmanager
 def _logging_failure(queue: str) -> Iterator[None]:
-    """An outcome that cannot be written must not hold up jobs."""
+    """Log a store error instead of raising it. An outcome that cannot be written must not hold up jobs."""
     try:
         yield
     except (StoreError, InternalError) as error:

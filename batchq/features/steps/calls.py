@@ -117,7 +117,10 @@ class MustBeAwaited(Coroutine[Any, Any, Any]):
         self._use().close()
 
     def __bool__(self) -> bool:
-        """`if approved:` would otherwise take a wait for its answer."""
+        """Report a call that is tested before it was awaited.
+
+        `if approved:` would otherwise take a wait for its answer.
+        """
         if not self._is_used:
             self._on_drop(self._line)
         return self._is_used

@@ -8,7 +8,10 @@ from contextlib import AbstractContextManager, nullcontext
 
 
 def shield_from_scopes() -> AbstractContextManager[object]:
-    """Without this, a library that uses anyio, such as httpx, would wait for a cancellation that its task ignores."""
+    """Return a context that shields its block from anyio's cancel scopes.
+
+    Without this, a library that uses anyio, such as httpx, would wait for a cancellation that its task ignores.
+    """
     anyio = sys.modules.get("anyio")
     # A deadline comes from the handler, and still applies.
     if anyio is None or math.isfinite(anyio.current_effective_deadline()):

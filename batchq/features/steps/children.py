@@ -36,7 +36,10 @@ class ChildCall(NamedTuple):
 
 
 def new_child(parent: Prepared, child_id: str, call: ChildCall, *, is_replacement: bool = False) -> NewJob:
-    """A lost child keeps its step keys. One that replaces a removed child gets new keys, and reuses a remembered id."""
+    """Return the job of a child.
+
+    A lost child keeps its step keys. One that replaces a removed child gets new keys, and reuses a remembered id.
+    """
     job = call.handler._reporting_job(call.args, call.kwargs, child_id, random_name() if is_replacement else "child")
     return job._replace(batch=child_batch(parent.claim.queue, parent.claim.id), given=not is_replacement)
 

@@ -34,7 +34,7 @@ def class_named(module: str, name: str) -> Any:
 
 
 def encode(value: Any, extension: Extension) -> Any:
-    """Raises for a value that would not come back unchanged."""
+    """Return a value in a form that records its classes. Raises for a value that would not come back unchanged."""
     kind = type(value)
     if kind in _SCALARS or needs_tag(value):
         return value
@@ -53,7 +53,7 @@ def encode(value: Any, extension: Extension) -> Any:
 
 
 def decode(encoded: Any, extension: Extension) -> Any:
-    """Raises TypeError or ValueError."""
+    """Rebuild a value from the result of `encode`. Raises TypeError or ValueError."""
     if type(encoded) is not list:
         return encoded
     kind, *parts = encoded

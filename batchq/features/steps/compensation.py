@@ -92,7 +92,10 @@ class Compensation:
         return blocked
 
     def note_handler_ended(self) -> None:
-        """A TaskGroup also cancels the task that runs it, and that must not take effect later."""
+        """Forget an ignored cancellation of the handler's task.
+
+        A TaskGroup also cancels the task that runs it, and that must not take effect later.
+        """
         self._ignored -= {asyncio.current_task()}
 
     def end(self) -> None:
@@ -232,7 +235,10 @@ class Compensation:
             task.cancel = partial(self._cancel, task, task.cancel)  # type: ignore[method-assign]
 
     def _cancel(self, task: Task, cancel: Callable[[object], bool], msg: object = None) -> bool:
-        """The job's other tasks cannot cancel it. Its own code can, such as a timeout in its step."""
+        """Cancel a task, or postpone that while it compensates.
+
+        The job's other tasks cannot cancel it. Its own code can, such as a timeout in its step.
+        """
         if self.is_interrupted:
             # A TaskGroup cancels its tasks only once.
             self._ignored.discard(task)
@@ -273,7 +279,10 @@ class Compensation:
         self._watchdog = self._watchdog or asyncio.create_task(self._give_up_when_stuck(), context=Context())
 
     async def _give_up_when_stuck(self) -> None:
-        """A handler would otherwise wait forever for a task that ends only when it is cancelled."""
+        """Once no task can go on, end the delayed joins and apply the ignored cancellations.
+
+        A handler would otherwise wait forever for a task that ends only when it is cancelled.
+        """
         with suppress(Exception, Yielded):
             await self._until_stuck()
             self._is_stuck = True
@@ -282,7 +291,10 @@ class Compensation:
             self._cancel_ignored()
 
     def _delay_join(self, joiner: Task) -> None:
-        """The handler may close what the tasks share, or take an error for a result. A failure is raised first."""
+        """Make a task's join wait until the joined tasks have compensated.
+
+        Otherwise the handler may close what the tasks share, or take an error for a result. A failure is raised first.
+        """
         join: Any = getattr(joiner, "_fut_waiter", None)
         if not (joined := self._awaited[joiner]) or join in joined or join in self._joins:
             return

@@ -14,7 +14,10 @@ from batchq.features.steps.journal import Journal
 
 
 def next_run(job: Prepared, journal: Journal, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Continuation:
-    """Raises like an enqueue for arguments that do not fit the handler or cannot be stored."""
+    """Return the row and the journal entries with which a job continues as new.
+
+    Raises like an enqueue for arguments that do not fit the handler or cannot be stored.
+    """
     if (arity := job.spec.arity()) is not None:
         arity.check(args, kwargs)
     arguments, limit = job.spec.types.pack(args, kwargs), job.spec.producer.settings.max_payload_bytes

@@ -97,7 +97,7 @@ def add_with_parents(found: set[object], future: object) -> None:
 
 
 def done_callbacks(task: object) -> list[object]:
-    """A task has one for each task group, join or other task that waits for it."""
+    """Return a task's done callbacks. It has one for each task group, join or other task that waits for it."""
     return [callback for callback, _ in getattr(task, "_callbacks", None) or ()]
 
 

@@ -103,7 +103,10 @@ class SentinelConnector(Connector):
         _disconnect(self._clients.get())
 
     def _list_replicas(self, sentinel: Address, deadline: float) -> Any:
-        """If the sentinel refuses one name of the command, use the other from now on."""
+        """Ask a sentinel for the replicas.
+
+        If the sentinel refuses one name of the command, use the other from now on.
+        """
         command = self._replicas_command
         try:
             return self._query(sentinel, deadline, command)
