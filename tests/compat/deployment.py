@@ -38,8 +38,9 @@ RELEASES = (
     "0639e3a",
     "8aaad56",
     "9ade121",
+    "9a4c08b",
 )
-V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16 = RELEASES
+V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16, V0_17 = RELEASES
 #: The application modules that each deployment gets.
 APPS = (
     "tasks.py",
@@ -54,6 +55,7 @@ APPS = (
     "tasks_0_10.py",
     "tasks_0_12.py",
     "tasks_0_16.py",
+    "tasks_0_17.py",
     "tagged_tasks.py",
     "value_tasks.py",
     "outbox_tasks.py",

@@ -26,6 +26,7 @@ from .deployment import (
     V0_11,
     V0_12,
     V0_16,
+    V0_17,
     Deployment,
     releases_since,
 )
@@ -48,6 +49,7 @@ SNAPSHOTS = (
     *(f"{commit}-{store}-0_11" for commit in releases_since(V0_11) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_12" for commit in releases_since(V0_12) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_16" for commit in releases_since(V0_16) for store in ("spool", "redis")),
+    *(f"{commit}-{store}-0_17" for commit in releases_since(V0_17) for store in ("spool", "redis")),
 )
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"
