@@ -81,7 +81,7 @@ class ImportFolder:
         assert done.err.count("Traceback") <= done.err.count(" error died "), done
         summary: dict[str, Any] = done.lines[-1]
         known = summary["enqueued"] + summary["earlier"] + summary["duplicates"] + summary["rejected"]
-        assert summary["rows"] == known, done
+        assert summary["rows"] == known + summary.get("excluded", 0), done
         return summary | {"code": done.code, "err": done.err}
 
     def write(self, name: str, data: bytes | str) -> str:

@@ -1,10 +1,11 @@
-"""Writes xlsx workbooks."""
+"""Writes xlsx and xls workbooks."""
 
 from __future__ import annotations
 
 import io
 
 import xlsxwriter
+import xlwt
 
 
 def xlsx(**sheets):
@@ -17,4 +18,19 @@ def xlsx(**sheets):
                 for x, cell in enumerate(row):
                     args = (cell[0], book.add_format({"num_format": cell[1]})) if type(cell) is tuple else (cell,)
                     sheet.write(y, x, *args)
+    return file.getvalue()
+
+
+def xls(edit=lambda book: None, **sheets):
+    """Cells are as for `xlsx`. `edit` can change the workbook before it is saved."""
+    book = xlwt.Workbook()
+    for name, rows in sheets.items():
+        sheet = book.add_sheet(name)
+        for y, row in enumerate(rows):
+            for x, cell in enumerate(row):
+                args = (cell[0], xlwt.easyxf(num_format_str=cell[1])) if type(cell) is tuple else (cell,)
+                sheet.write(y, x, *args)
+    edit(book)
+    file = io.BytesIO()
+    book.save(file)
     return file.getvalue()

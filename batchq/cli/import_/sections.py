@@ -9,7 +9,7 @@ from batchq.cli.group import write_options
 _SECTIONS = {
     "Common options": ("job", "app", "follow", "failed", "results", "dry_run", "queue", "url", "help_all", "help"),
     "Reading the file": (
-        *("format", "encoding", "sheet", "json_key", "header", "columns", "skip_lines"),
+        *("format", "encoding", "sheet", "json_key", "header", "columns", "skip_lines", "exclude_rows"),
         *("delimiter", "quote", "escape", "short_rows"),
     ),
     "Columns and types": ("select", "drop", "rename", "ignore_extra", "types", "decimal", "date_order", "positional"),

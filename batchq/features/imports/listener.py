@@ -20,6 +20,10 @@ class ImportListener:
     def say(self, message: str) -> None:
         """Report a decision or a rejected row."""
 
+    def advise(self, message: str) -> None:
+        """Tell the developer how to accept rejected rows. The message quotes no cell."""
+        self.say(message)
+
     def warn(self, message: str) -> None:
         """Report something that may be wrong but does not stop the import."""
         self.say(f"warning: {message}")

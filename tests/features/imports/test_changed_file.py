@@ -391,7 +391,7 @@ def test_corrected_row_is_not_advised_to_be_corrected_again(spool):
     spool.run("import", "f.csv", *OPTIONS).ended(0)
     spool.run("import", "f.csv", *OPTIONS).ended(0, "1 rows no longer fail")
     for count, given in ((3, flags[:1]), (4, flags), (5, flags[:1])):
-        done = load(spool, rows(range(count), n1="x,ok"), *given).ended(1, "its correction has been imported")
+        done = load(spool, rows(range(count), n1="x,ok"), *given).ended(0, "its correction has been imported")
         assert "correct them" not in done.err.lower()
     load(spool, rows(range(6), n1="x,ok", n5="x,ok"), *flags).ended(1, "Correct them")
     assert "warning" not in load(spool, rows(range(7)), "--only-changed").ended(0).err

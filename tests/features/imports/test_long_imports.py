@@ -115,6 +115,20 @@ def test_old_corrected_file_neither_stops_newer_ones_nor_runs_again(spool, set_d
     done.ended(2, "day-00.csv: This file was imported before, as a correction")
 
 
+@pytest.mark.parametrize("days", [(1, 8, 9, 16), (3, 6, 9, 12)])
+def test_corrected_file_of_a_folder_exits_with_0_after_its_import_has_expired(spool, set_day, days):
+    spool.write("day-00.csv", "id,qty\n100,1\n101,x\n")
+    load_folder(spool, "--only-changed", "--failed", "failed.csv").ended(1)
+    spool.write("failed.csv", (spool.folder / "failed.csv").read_bytes().replace(b'"x"', b'"1"'))
+    spool.run("import", "failed.csv", *OPTIONS).ended(0)
+    assert work(spool) == [100, 101]
+    for day in days:
+        set_day(day)
+        spool.store.promote("default")
+        load_folder(spool, "--only-changed", "--follow").ended(0)
+        assert work(spool) == []
+
+
 def test_follow_fails_if_every_file_of_a_folder_is_old(spool, set_day):
     for number in 1, 2:
         spool.write(f"day-{number}.csv", f"id,qty\n{number},1\n")

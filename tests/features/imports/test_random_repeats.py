@@ -36,6 +36,7 @@ class Scenario:
         self.types = None if app.registry.defaults.converts_rows else "number:int,count:int"
         app.job(name=self.name, queue=self.name, group=self.group)(load)
         self.path = self.write(folder)
+        self.exclude_rows = self.add_subtotals() if self.kind == "csv" else None
         patch.setattr(chunked, "__defaults__", (CHUNK_ROWS, rng.choice([600, 1 << 20])))
         #: A run that saves its progress only now and then can lose some of it in a crash.
         self.lags = rng.random() < 0.5
@@ -60,8 +61,17 @@ class Scenario:
         path.write_text(texts[self.kind])
         return path
 
+    def add_subtotals(self):
+        """Put rows that would be valid among the others, and return the rule that excludes them."""
+        lines = self.path.read_text().splitlines(keepends=True)
+        for _ in range(self.rng.choice([0, 1, 4])):
+            lines.insert(self.rng.randint(1, len(lines)), "-1,7,carried forward\n")
+        self.path.write_text("".join(lines))
+        return self.rng.choice(["text=carried *", "1=-1"])
+
     def run(self, **options):
-        return self.app.import_file(self.path, self.name, types=self.types, allow_rejects=True, **options)
+        options |= {"types": self.types, "exclude_rows": self.exclude_rows}
+        return self.app.import_file(self.path, self.name, allow_rejects=True, **options)
 
     @contextmanager
     def at_some_point(self, action):

@@ -1,0 +1,27 @@
+"""The words that mark a row of totals. They only cause a warning or advice, and never leave a row out."""
+
+from __future__ import annotations
+
+import re
+
+#: The start of the advice that ends a warning about totals.
+LEAVE_OUT = " To leave out such rows"
+
+_WORDS = (
+    *("Total", "Totals", "Subtotal", "Grand total", "Sum"),
+    *("Opening balance", "Beginning balance", "Closing balance", "Ending balance"),
+    *("Summe", "Gesamt", "Totale", "Totaal", "Razem", "Итого", "合計", "合计"),
+)
+_ANY_WORD = "|".join(_WORDS)
+
+
+def _forms(word: str) -> tuple[str, ...]:
+    return word, word.title(), word.upper(), f"{word}:", f"{word.title()}:"
+
+
+#: The cells that consist of one of the words.
+TOTALS = frozenset(form for word in _WORDS for form in _forms(word))
+#: The start of a first cell such as "Total: Account".
+LABELLED_TOTAL = re.compile(f"(?:{_ANY_WORD}): ", re.IGNORECASE)
+#: One of the words anywhere in a cell. This is too weak a sign for a row that is valid.
+TOTAL_WORD = re.compile(rf"\b(?:{_ANY_WORD})\b", re.IGNORECASE)

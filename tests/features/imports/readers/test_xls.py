@@ -1,0 +1,108 @@
+"""Excel 97-2003 workbooks."""
+
+import gzip
+import struct
+import sys
+from datetime import date, datetime
+
+import pytest
+import xlwt
+
+from batchq.features.imports.readers import xls_workbook
+from batchq.features.imports.readers.rows import InputRefused
+from tests.support.imports import split
+from tests.support.workbooks import xls, xlsx
+
+SHEET = [
+    ["Card statement"],
+    ["day", "at", "payee", "amount", "zip", "paid", "long"],
+    [(date(2026, 3, 1), "dd/mm/yyyy"), (datetime(2026, 3, 1, 9, 30), "d/m/yy h:mm"), "Café Ω", 0.1 + 0.2],
+    [(date(1999, 12, 31), "M/D/YY"), "", " 007", -12, (2134, "00000"), True, 123456789012345],
+]
+SMALL = [["a", "b"], [1, 2]]
+
+
+def test_cells_are_read_as_in_xlsx(read):
+    values = read.values("in.xls", xls(Sheet=SHEET))
+    assert values == read.values("in.xlsx", xlsx(Sheet=SHEET))
+    assert list(values[0].values())[:4] == ["2026-03-01", "2026-03-01T09:30:00", "Café Ω", "0.3"]
+    assert list(values[1].values()) == ["1999-12-31", "", " 007", "-12", "02134", "true", "123456789012345"]
+
+
+def test_dates_can_count_from_1904(read):
+    book = xls(lambda book: book.set_dates_1904(True), Sheet=[["day"], [(1, "yyyy-mm-dd")]])
+    assert read.values("in.xls", book) == [{"day": "1904-01-02"}]
+
+
+def test_one_of_several_sheets_must_be_chosen_unless_the_others_are_hidden(read):
+    with pytest.raises(InputRefused, match="several sheets: A, B"):
+        read("in.xls", xls(A=SHEET, B=SMALL))
+    assert read.values("in.xls", xls(A=SHEET, B=SMALL), sheet="B") == [{"a": "1", "b": "2"}]
+    hidden = xls(lambda book: setattr(book.get_sheet(0), "visibility", 1), A=SHEET, B=SMALL)
+    assert read.values("in.xls", hidden) == [{"a": "1", "b": "2"}]
+
+
+def test_merged_and_grouped_rows_cause_warnings(read):
+    def edit(book):
+        book.get_sheet(0).write_merge(1, 2, 0, 0, "x")
+        book.get_sheet(0).write(1, 1, 1)
+        book.get_sheet(0).write(2, 1, 2)
+        book.get_sheet(0).row(2).level = 1
+
+    warnings = []
+    assert read.values("in.xls", xls(edit, A=[["a", "b"]]), warn=warnings.append) == [
+        {"a": "x", "b": "1"},
+        {"a": "x", "b": "2"},
+    ]
+    assert [warning[:12] for warning in warnings] == ["merged cells", "the sheet ha"]
+
+
+def test_error_value_rejects_its_row(read):
+    book = xls(lambda book: book.get_sheet(0).row(2).set_cell_error(1, "#DIV/0!"), A=[*SMALL, [3]])
+    assert split(read("in.xls", book))[1] == [(3, "a cell has the error #DIV/0!")]
+
+
+def test_formula_is_trusted_only_if_the_workbook_was_calculated(read):
+    book = xls(A=[["a", "b"], [1, xlwt.Formula("A2*7")], [2, xlwt.Formula("A3*0")]], B=[["a", "b"], [1, 0]])
+    assert [reason for _, reason in split(read("in.xls", book, sheet="A"))[1]] == ["a formula has no stored result"] * 2
+    assert read.values("in.xls", book, sheet="B") == [{"a": "1", "b": "0"}]
+    no_result = b"\3\0\0\0\0\0\xff\xff"
+    calculated = book.replace(no_result, struct.pack("<d", 7), 1).replace(no_result, bytes(8), 1)
+    assert read.values("in.xls", calculated, sheet="A") == [{"a": "1", "b": "7"}, {"a": "2", "b": "0"}]
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        (lambda book: book[:2000], "cannot read the workbook"),
+        (lambda book: book[:8], "cannot read the workbook"),
+        (lambda book: book.replace(b"\xe1\0\2\0\xb0\4", b"\x2f\0\2\0\0\0"), "encrypted workbook"),
+        (lambda book: book + "EncryptedPackage".encode("utf-16-le"), "encrypted workbook"),
+        (gzip.compress, "xls file from a stream or an archive"),
+    ],
+)
+def test_unreadable_workbook_is_refused(read, change, problem, capsys):
+    with pytest.raises(InputRefused, match=problem):
+        read("in.xls", change(xls(A=SMALL)))
+    assert capsys.readouterr().out == ""
+
+
+def test_large_file_is_refused(read, monkeypatch):
+    monkeypatch.setattr(xls_workbook, "MAX_XLS", 1000)
+    with pytest.raises(InputRefused, match="larger than"):
+        read("in.xls", xls(A=SMALL))
+
+
+def test_refusal_names_the_missing_extra(read, monkeypatch):
+    monkeypatch.setitem(sys.modules, "xlrd", None)
+    with pytest.raises(InputRefused, match="`xls` extra"):
+        read("in.xls", xls(A=SMALL))
+
+
+def test_rejected_row_is_corrected_from_its_table(place):
+    flags = ("--job", "load", "--types", "b:int")
+    name = place.write("in.xls", xls(A=[*SMALL, ["x, y", "many"]]))
+    assert place.run("import", name, *flags, "--failed", "failed.csv").code == 1
+    place.write("failed.csv", (place.folder / "failed.csv").read_bytes().replace(b'"many"', b'"4"'))
+    assert place.run("import", "failed.csv", *flags).code == 0
+    assert [job.kwargs for job in place.jobs()] == [{"a": "1", "b": 2}, {"a": "x, y", "b": 4}]
