@@ -14,8 +14,8 @@ x-app: &app
     BATCHQ_SPOOL: /var/lib/batchq/spool
   # While Redis is down, new jobs wait here. The pool shares the volume, and forwards them.
   volumes: ["spool:/var/lib/batchq"]
-  # Unlike the default driver, this one rotates the logs.
-  logging: {driver: local}
+  # Without a size, the logs grow until the disk is full.
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}}
 
 services:
   worker:
@@ -23,11 +23,8 @@ services:
     # For Django, add `command: [python, manage.py, batchq, start]`.
     environment:
       <<: *environment
-      # Without a CPU limit, the default would be the host's CPU count.
+      # The main workers. Without a CPU limit, the default would be the host's CPU count.
       BATCHQ_PROCESSES: "2"
-      # One more worker serves only the queue `mail`, so slow jobs cannot delay it. Name your own queue, or remove this.
-      # It replaces any [tool.batchq.dedicated] in pyproject.toml.
-      BATCHQ_DEDICATED: "mail:processes=1"
     # Must exceed shutdown_timeout (25 s) plus the final grace period.
     stop_grace_period: 40s
 

@@ -62,8 +62,7 @@ def on_loopback(model, image, ports):
             variables = service["environment"]
             variables["BATCHQ_URL"] = variables["BATCHQ_URL"].replace("redis:6379", f"127.0.0.1:{ports['redis']}")
         if IS_PODMAN:
-            # Podman lacks the log driver, and its service asks for higher limits than some hosts allow.
-            service.pop("logging", None)
+            # Podman's service asks for higher limits than some hosts allow.
             service.update(image=f"localhost/{service['image']}", pull_policy="never", cgroup_parent="/")
             service.update(mem_limit="1g", ulimits={"nofile": 16384, "nproc": 4096})
     return model
@@ -74,6 +73,8 @@ def stack(compose, image, tmp_path):
     """The project's name, its ports, and a function that runs Compose on it."""
     name = new_name()
     folder = copy_project(ROOT / "tests/containers/project", tmp_path / name)
+    # The other tests share the image, so its pyproject.toml has no table.
+    (folder / ".env").write_text("BATCHQ_DEDICATED=mail:processes=2\n")
     model = json.loads(compose("-f", folder / "compose.yaml", "config", "--format=json").stdout)
     ports = {service: free_port() for service in ("redis", "web", "dashboard")}
     (file := folder / "loopback.json").write_text(json.dumps(on_loopback(model, image, ports)))
@@ -87,13 +88,14 @@ def test_compose_file_runs_jobs_and_keeps_those_of_an_outage(stack):
     compose("up", "--detach")
     pool, web = Container(f"{name}-worker-1"), WebServer(f"{name}-web-1", ports["web"])
     pool.wait_for("serving")
+    assert pool.wait_for("started")["dedicated"] == "mail:processes=2"
 
     login = "Basic " + base64.b64encode(LOGIN.encode()).decode()
     until(lambda: http(ports["dashboard"], "/overview.json", Authorization=login)[0] == 200)
     assert http(ports["dashboard"], "/overview.json")[0] == 401
     assert all(Container(f"{name}-{service}-1").is_healthy() for service in ("worker", "web", "dashboard"))
 
-    # The dedicated worker sends the mail while both main workers are busy.
+    # A dedicated worker sends the mail while both main workers are busy.
     for job in "abc":
         web.post("nap", job, 600)
     pool.wait_for("job_began", times=2)

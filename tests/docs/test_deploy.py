@@ -133,8 +133,15 @@ def test_compose_file_gives_every_process_one_store_and_a_lasting_spool() -> Non
         # An import keeps its state beside the spool.
         assert Path(settings.spool).parent == Path(place) == SYSTEM_STATE
     assert f"install -d -o batchq -g batchq {SYSTEM_STATE}\n" in (DEPLOY / "Dockerfile").read_text()
-    assert load({}, environ=services["worker"]["environment"]).dedicated
+    # The variable would replace the project's table.
+    assert "BATCHQ_DEDICATED" not in variables(str(model))
     assert float(services["worker"]["stop_grace_period"].removesuffix("s")) > STOP_S + 5
+
+
+def test_compose_file_rotates_logs_with_a_driver_that_docker_and_podman_have() -> None:
+    logging = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["worker"]["logging"]
+    assert logging["driver"] == "json-file"
+    assert "max-size" in logging["options"]
 
 
 def test_documented_signals_match_those_that_the_master_handles() -> None:
