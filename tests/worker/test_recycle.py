@@ -8,6 +8,7 @@ from batchq.core.states import State
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
 from tests.support.snippets import override
+from tests.support.waiting import let_pass
 
 APP = """
 kept = []
@@ -33,6 +34,11 @@ async def waits(for_it=""):
     while for_it and not os.path.exists(for_it):
         await asyncio.sleep(0.01)
     note("E")
+
+
+@app.job
+async def swells():
+    kept.append(bytearray(b"x" * (200 << 20)))
 
 
 @app.job(max_attempts=2, backoff=fixed(0.1))
@@ -80,6 +86,37 @@ def test_concurrent_worker_is_replaced_while_its_long_jobs_run_and_stay_cancella
     assert len({entry.pid for entry in rig.ledger.ends()}) > 2
     assert {entry.attempt for entry in rig.ledger.starts()} == {1}
     assert pool.stop() == 0
+
+
+def hold_two_workers_past_max_jobs(rig: Rig, *flags: str):
+    """Give two workers in turn a long job. The pool has no room for a third. Return the pool and the second's pid."""
+    rig.app(APP + override("batchq.worker.recycle", LOOK_S=0, JITTER=0))
+    pool = rig.start("-c", "4", "--threads", "--max-jobs", "2", *flags, n=1)
+    for turn in (1, 2):
+        pid = rig.until_started(rig.enqueue("waits", "go"))
+        rig.until_started(rig.enqueue("waits"))
+        rig.until(lambda turn=turn: len(pool.lines("recycled")) == turn, "the worker has reached max_jobs")
+    return pool, pid
+
+
+def test_concurrent_worker_claims_beyond_max_jobs_until_it_can_be_replaced(rig: Rig) -> None:
+    pool, second = hold_two_workers_past_max_jobs(rig)
+    assert {rig.until_started(job) for job in rig.enqueue_many("waits", [()] * 20)} == {second}
+    assert len(pool.workers()) == 2
+    (rig.folder / "go").touch()
+    rig.until(lambda: second not in pool.workers(), "the second has gone")
+    rig.until_started(rig.enqueue("waits"))
+
+
+@on_spool
+def test_max_rss_ends_the_claims_of_a_worker_that_is_beyond_max_jobs(rig: Rig) -> None:
+    pool, second = hold_two_workers_past_max_jobs(rig, "--max-rss", "200MiB")
+    rig.enqueue("swells")
+    rig.until(lambda: any("max_rss" in line for line in pool.lines("recycled")), "the worker has reached max_rss")
+    later = rig.enqueue("waits")
+    let_pass(0.3)
+    (rig.folder / "go").touch()
+    assert rig.until_started(later) != second
 
 
 @on_spool
