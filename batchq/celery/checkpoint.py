@@ -103,6 +103,11 @@ def saved_outcome(job: Job) -> Outcome | None:
     return Outcome(**fields) if fields else None
 
 
+def was_requeued(job: Job) -> bool:
+    """Return whether the job has died, and has not failed again since its requeue."""
+    return bool(job.errors) and _was_fatal(job.errors[0], job)
+
+
 def _identify(error: _Error) -> list[Any]:
     return [error.get("at_ms"), error.get("attempt"), error["kind"]]
 

@@ -7,6 +7,8 @@ from tests.support.waiting import DEADLINE_S
 
 require("celery")
 
+from celery import chord  # noqa: E402
+
 pytestmark = pytest.mark.process
 
 RECEIVERS = """
@@ -203,6 +205,27 @@ def test_newer_defaults_serve_the_routed_queues_that_no_receiver_deselects(site)
     site.task("record").apply_async(["drawn", "mails"], queue="gpu")
     assert "not in task_queues" not in site.burst()
     assert site.notes("mails") == ["sent"]
+
+
+@pytest.mark.parametrize("source", [ROUTED, ""], ids=["newer defaults", "older defaults"])
+def test_periodic_task_of_another_service_is_left_to_that_service(site, source):
+    entry = {"task": "billing.charge", "schedule": 3600, "options": {"queue": "billing"}}
+    append(site, f"{source}\napp.conf.beat_schedule = {{'charge': {entry}}}\n")
+    result = site.app.send_task("billing.charge", queue="billing")
+    assert "not in task_queues: billing" not in site.burst()
+    assert [(job.id, job.errors) for job in site.jobs.jobs(queue="billing")] == [(result.id, ())]
+
+
+@pytest.mark.parametrize("canvas", ["chord", "chain"])
+def test_requeued_task_reports_that_its_chord_has_failed(site, canvas):
+    member, callback = site.task("fail_until").si("fixed"), site.task("record").si("called", "callback")
+    result = member.freeze()
+    (chord([member], callback) if canvas == "chord" else member | callback).delay()
+    assert "was requeued" not in site.burst()
+    site.app.release("fixed")
+    site.jobs.requeue(result.id)
+    assert ("the chord's callback record may never run" in site.burst()) == (canvas == "chord")
+    assert site.notes("callback") == ([] if canvas == "chord" else ["called"])
 
 
 def test_pool_serves_a_dedicated_queue_that_only_a_route_names(site):
