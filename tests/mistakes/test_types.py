@@ -15,6 +15,7 @@ import pytest
 
 from batchq import App, Middleware
 from batchq.core.app_checks import handler_mistakes
+from tests.support.dependencies import require
 from tests.support.logs import reasons
 
 
@@ -76,6 +77,54 @@ def test_a_mismatch_is_reported_once_and_its_remedy_works(annotation, value, tex
     assert f"order receives {text}." in why
     assert "validate=True" in why
     assert str(value) not in why
+
+
+class DocumentId:
+    """Like Beanie's id, this is an object in Python and text in JSON."""
+
+    def __init__(self, text):
+        self.text = str(text)
+
+    def __str__(self):
+        return self.text
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source, handler):
+        from pydantic_core import core_schema
+
+        return core_schema.no_info_plain_validator_function(cls, serialization=core_schema.to_string_ser_schema())
+
+
+class Birthday(date):
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source, handler):
+        return handler(date)
+
+
+@pytest.mark.parametrize("annotation", [DocumentId, Birthday])
+def test_text_is_reported_for_a_class_with_a_schema_and_its_own_values(annotation, caplog):
+    require("pydantic")
+    import pydantic  # noqa: F401
+
+    assert received(annotation, "2030-01-31") == ["2030-01-31"]
+    [why] = reasons(caplog, "wrong_type")
+    assert f"value as str instead of {annotation.__name__}. To convert the arguments, use" in why
+    [converted] = received(annotation, "2030-01-31", validate=True)
+    assert isinstance(converted, DocumentId | date)
+
+
+def test_class_that_only_validates_another_type_is_not_reported(caplog):
+    require("pydantic")
+    from pydantic import EmailStr, ImportString
+
+    class Phone(str):
+        @classmethod
+        def __get_pydantic_core_schema__(cls, source, handler):
+            return handler(str)
+
+    for annotation in (EmailStr, ImportString, Phone):
+        assert received(annotation, "text") == ["text"]
+    assert not reasons(caplog, "wrong_type")
 
 
 @pytest.mark.parametrize(("annotation", "value"), [(str, 7), (Order, 7), (Line, '{"n": 1}'), (UUID | date, "x")])
