@@ -162,6 +162,18 @@ def test_dashboard_can_be_mounted_in_fastapi(app):
     assert app.store.stats("default").paused
 
 
+def test_slash_that_a_mount_adds_to_the_path_is_ignored(app):
+    dashboard = Dashboard(app, auth=lambda request: True)
+
+    async def mount(scope, receive, send):
+        await dashboard(scope | {"path": scope["path"].removeprefix("/jobs").rstrip("/") + "/"}, receive, send)
+
+    client = Client(mount)
+    assert client.get("/jobs?queue=default").url == "http://localhost/jobs/?queue=default"
+    assert "color-scheme" in client.html("/jobs/static/dashboard.css")
+    assert client.get("/jobs/workers/").status_code == 404
+
+
 DJANGO = """
 import asyncio, django
 from django.conf import settings
