@@ -115,7 +115,8 @@ def _remedy_for_batches(registry: Registry, main: Settings) -> str:
     batched = sorted({spec.queue for spec in specs if spec.batch})
     single = sorted({spec.queue for spec in specs if not spec.batch})
     if both := [queue for queue in batched if queue in single]:
-        workers = "a separate pool" if registry.pool_hooks else "dedicated workers (--dedicated QUEUE)"
+        entry = "dedicated workers (--dedicated QUEUE), and add it to `queues` or -q if the pool lists its queues"
+        workers = "a separate pool" if registry.pool_hooks else entry
         return f"give it a queue of its own (other handlers are on {', '.join(both)}), and serve that with {workers}"
     if not single:
         return "start this pool with -c 1"

@@ -82,6 +82,14 @@ def test_top_and_the_overview_start_with_the_same_problems(app, jobs, backend):
     ]
 
 
+@pytest.mark.parametrize("is_dedicated", [False, True])
+def test_advice_for_a_full_queue_names_the_setting_that_adds_its_workers(app, jobs, is_dedicated):
+    app.echo.enqueue()
+    serve(app.store, "default", dedicated={"default" if is_dedicated else "mail": {"processes": 1, "concurrency": 1}})
+    [full] = find(app.store, Settings(max_pending=(("*", 1),), spool=app.settings.own_spool))
+    assert ("-n cannot help" in full.advice) == is_dedicated
+
+
 def test_stopped_pools_come_first_with_their_effects(app, jobs, backend):
     app.save_schedule(app.call("echo"), name="often", every=60)
     app.echo.enqueue()

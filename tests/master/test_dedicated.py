@@ -130,6 +130,44 @@ def test_skipped_entries_are_logged_and_their_jobs_stay(rig):
 
 
 @on_spool
+def test_status_and_doctor_name_the_skipped_entry_of_a_waiting_queue(rig):
+    # The commands do not know the pool's flags.
+    service = Service(rig, "{}", "--dedicated", "bulk")
+    service.until_groups("main")
+    rig.enqueue("send", queue="bulk")
+    for command in ("status", "doctor"):
+        rig.until(
+            lambda command=command: "skips its dedicated entry" in " ".join(service.command(command).stdout.split()),
+            f"{command} names the entry",
+        )
+
+
+MAPS = """
+@app.job(result=True{})
+def square(number):
+    return number * number
+
+
+@app.job(max_attempts=1)
+def total():
+    assert sum(square.map(range(5))) == 30
+    note("E")
+"""
+
+
+@on_spool
+def test_advice_for_a_map_over_the_jobs_own_queue_works(rig):
+    service = Service(rig, "{}", source=MAPS.format(""))
+    refused = rig.enqueue("total")
+    [error] = rig.until(lambda: rig.job(refused).errors, "the map is refused")
+    assert "Give square another queue with @app.job(queue=...). Add it to `dedicated`" in error["error"]
+    rig.app(APP + MAPS.format(", queue='parts'"))
+    service.reload("{ parts = {} }")
+    job = rig.enqueue("total")
+    rig.until(lambda: rig.ledger.ends(job), "the map has returned")
+
+
+@on_spool
 def test_pool_without_main_workers_cannot_be_resized(rig):
     service = Service(rig, TABLE, "-q", "mail,hooks")
     service.until_groups("mail", "hooks")
