@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 #: The maximum length of an error message, in characters.
 MAX_MESSAGE = 4000
 
@@ -55,3 +57,11 @@ def class_name(kind: type) -> str:
     return (
         kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
     )
+
+
+def near(word: str, known: Sequence[str]) -> str:
+    """Return a "Did you mean ...?" suffix, or "" if no known word is similar."""
+    from difflib import get_close_matches
+
+    found = get_close_matches(word, known, n=3)
+    return f" Did you mean {' or '.join(found)}?" if found else ""

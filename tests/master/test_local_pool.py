@@ -13,7 +13,7 @@ from batchq import App, ConfigError
 from tests.support.dependencies import require
 from tests.support.pools import on_spool
 from tests.support.rig import kill
-from tests.support.servers import die_with_parent
+from tests.support.servers import die_with_parent, free_port
 from tests.support.snippets import override
 from tests.support.waiting import DEADLINE_S
 
@@ -604,3 +604,61 @@ def test_each_pool_warns_only_of_new_native_threads_and_never_of_those_of_io_uri
     _, err = run(rig, source)
     warned = [line.split('"')[1] for line in err.splitlines() if "fork_unsafe" in line]
     assert warned == ["1 native thread (vips)", "1 native thread (rayon)"]
+
+
+WEB_SERVER = """
+import logging.handlers, queue, threading
+records = queue.Queue()
+logging.handlers.QueueListener(records, logging.NullHandler()).start()
+logging.getLogger().addHandler(logging.handlers.QueueHandler(records))
+logging.getLogger("batchq").addHandler(logging.StreamHandler())
+threading.Thread(target=threading.Event().wait, name="requests", daemon=True).start()
+"""
+
+
+@on_spool
+@pytest.mark.parametrize("isolated", [False, True])
+def test_log_listener_is_reported_once_and_the_programs_other_threads_are_not(rig, isolated):
+    source = f"for _ in range(2):\n    with app.pool(1, isolated={isolated}): pass"
+    err = run(rig, WEB_SERVER + source)[1]
+    assert err.count("QueueListener does not survive") == 1
+    assert "--no-preload" not in err
+    assert "requests" not in err
+
+
+@on_spool
+def test_shared_pool_reports_a_metrics_server(rig):
+    require("prometheus_client")
+    source = f"""
+    import prometheus_client
+    prometheus_client.start_http_server({free_port()}, "127.0.0.1")
+    with app.pool(1, isolated=False): pass
+    """
+    assert "PROMETHEUS_MULTIPROC_DIR" in run(rig, source)[1]
+
+
+@on_spool
+@pytest.mark.parametrize(
+    ("arguments", "is_reported"),
+    [
+        ("isolated=False", True),
+        ("isolated=False, dedicated='none'", False),
+        ("isolated=False, dedicated={'default': {}}", False),
+        ("isolated=True", False),
+    ],
+)
+def test_shared_pool_reports_that_it_skips_the_dedicated_setting(rig, arguments, is_reported):
+    (rig.folder / "pyproject.toml").write_text("[tool.batchq.dedicated]\ndefault = {}\n")
+    err = run(rig, f"with app.pool({arguments}): pass")[1]
+    assert ("app.pool skips the `dedicated` setting" in err) == is_reported
+
+
+@on_spool
+def test_shared_pool_warns_of_its_settings_like_the_start_command(rig):
+    source = """
+    app.configure(url="spool:elsewhere")
+    with app.pool(1, isolated=False, queues=["default", "defualt"]): pass
+    """
+    err = run(rig, source)[1]
+    assert "Did you mean default?" in err
+    assert "Set url and prefix in one place" in err

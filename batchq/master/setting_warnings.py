@@ -1,25 +1,44 @@
-"""Reports the queues that a pool's settings name in vain: misspelt ones, and dedicated ones that it does not serve."""
+"""The warnings about a pool's settings, which both `batchq start` and `app.pool(isolated=False)` give."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 
 from batchq import log
-from batchq.cli.group import near
 from batchq.core.config import Settings
+from batchq.core.setting_types import DedicatedQueue
 from batchq.core.store import Store
+from batchq.core.text import near
 from batchq.errors import StoreError
+from batchq.stores.destination import other_store
 from batchq.stores.factory import open_store
 
 _HOW_TO_SERVE = "To serve it, name it in `queues` or with -q, together with the pool's other queues."
 
 
-def report_unused_queues(handled: Sequence[str], settings: Settings, *, is_reload: bool) -> None:
-    """Warn of queues in the settings that nothing uses, and of skipped `dedicated` entries.
+def warn_about_settings(
+    handled: Sequence[str], outside: Settings, settings: Settings, *, is_reload: bool = False
+) -> None:
+    """Log the warnings. `handled` has the queues of the app's handlers, and `outside` the settings without its code."""
+    for mistake in other_store(outside, settings):
+        mistake.log()
+    _report_unused_queues(handled, settings, is_reload=is_reload)
 
-    `handled` has the queues of the app's handlers, which a pool serves unless its settings name others.
-    """
+
+def warn_about_skipped_table(table: Sequence[DedicatedQueue], served: Collection[str]) -> None:
+    """Report the project's dedicated queues that `app.pool` serves with its main workers."""
+    why = (
+        "app.pool skips the `dedicated` setting, so this queue shares the main workers. Pass the table as "
+        'app.pool(dedicated=...), or pass dedicated="none" to end this warning.'
+    )
+    for entry in table:
+        if entry.queue in served:
+            log.event("warning", "dedicated_skipped", queue=entry.queue, why=why)
+
+
+def _report_unused_queues(handled: Sequence[str], settings: Settings, *, is_reload: bool) -> None:
+    """Report the queues that the settings name in vain: misspelt ones, and dedicated ones that are not served."""
     served = dict(settings.queues) or handled
     dedicated = [entry.queue for entry in settings.dedicated]
     # A reload does not repeat the warning for a served queue, but nothing else would show a skipped entry.
