@@ -1,6 +1,8 @@
 """Pools and producers of a release (0.2.0 or later) and of the current code share one Redis."""
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,12 +12,21 @@ from batchq.features.workflows.keys import key_record
 from tests.support.servers import flavours
 from tests.support.waiting import until
 
-from .deployment import V0_2, V0_3, V0_4, releases_since
+from .deployment import V0_2, V0_3, V0_4, V0_17, releases_since
 from .variants import newest_in_gate
 
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("server", flavours(), indirect=True)]
 
 START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms", "-q", "default,added")
+SLOW = """
+import pathlib, time
+from batchq import App
+app = App()
+@app.job(name="wait")
+def wait():
+    pathlib.Path("began").touch()
+    time.sleep(600)
+"""
 #: Enqueues one round of work, and prints the id of its workflow.
 PRODUCE = """
 import sys
@@ -170,3 +181,16 @@ def test_previous_master_refuses_to_reload_into_the_current_code(previous, app):
         with pytest.raises(AssertionError, match="requires a restart"):
             previous.cli("reload")
         app.enqueue("record", ["after"], result=True).result(60)
+
+
+@pytest.mark.parametrize("previous", newest_in_gate(releases_since(V0_17)), indirect=True)
+@pytest.mark.parametrize("pid_file", [(), ("--pid-file", "master.pid")], ids=["store", "pid_file"])
+def test_stop_counts_the_jobs_that_a_previous_master_interrupted(previous, app, pid_file):
+    (previous.folder / "slow.py").write_text(SLOW)
+    app.enqueue("wait")
+    with previous.running("start", "slow:app", "-n", "1", *pid_file):
+        until(lambda: (previous.folder / "began").exists() and app.store.masters(), "the job runs")
+        previous.use_current_code()
+        command = [sys.executable, "-m", "batchq", "stop", "--now", *pid_file]
+        done = subprocess.run(command, cwd=previous.folder, env=previous.env, capture_output=True, text=True)
+    assert "the stop interrupted 1 running job" in done.stderr
