@@ -1,4 +1,4 @@
-"""Eight workers import a customer's file into a copy of examples/uploads."""
+"""Eight workers import a customer's files into a copy of examples/uploads."""
 
 import json
 
@@ -57,3 +57,25 @@ def test_only_the_bad_rows_fail(database, tmp_path, request):
     saved, failed = json.loads(project.run("python manage.py shell -v 0 -c 'import report'"))
     assert sorted(saved) == [row for row in rows if row not in bad]
     assert sorted(failed) == sorted(list(map(str, row)) for row in bad)
+
+
+SECOND_UPLOAD = """
+save_upload(User.objects.get(), File(open("later.csv", "rb")), "token")
+"""
+QUANTITIES = "from stock.models import Product; print(list(Product.objects.order_by('sku').values_list('quantity')))"
+
+
+def test_later_upload_wins(tmp_path):
+    project = Project("uploads", tmp_path)
+    # This keeps the first file open for as long as the example's limit would keep a large one.
+    tasks = project.folder / "stock/tasks.py"
+    assert "max_pending=20_000" in tasks.read_text()
+    tasks.write_text(tasks.read_text().replace("max_pending=20_000", "max_pending=500"))
+    for name, numbers, quantity in (("stock.csv", range(1500), 1), ("later.csv", range(1480, 1500), 2)):
+        project.append(name, "SKU,Name,Quantity\n" + "".join(f"{number:04},Anvil,{quantity}\n" for number in numbers))
+    project.append("upload.py", UPLOAD + SECOND_UPLOAD)
+    project.append("report.py", QUANTITIES)
+
+    project.run("python manage.py shell -c 'import upload'")
+    project.run("python manage.py batchq start -n 8 --burst")
+    assert project.run("python manage.py shell -v 0 -c 'import report'").strip() == str([(1,)] * 1480 + [(2,)] * 20)

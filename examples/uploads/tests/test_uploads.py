@@ -15,19 +15,10 @@ pytestmark = pytest.mark.django_db(transaction=True)
 PRODUCTS = b"SKU,Name,Quantity\nA-100,Anvil,12\nA-200,Rocket skates,many\n"
 
 
-def upload(client, name, content):
-    """Return the URL of the upload's page."""
-    return client.post("/", {"file": SimpleUploadedFile(name, content), "token": "form-1"}).url
-
-
-def stock_of(customer):
-    return dict(customer.product_set.values_list("sku", "quantity"))
-
-
-def test_customer_corrects_a_failed_row(client, customer, batchq_jobs):
-    page = upload(client, "products.csv", PRODUCTS)
+def test_customer_corrects_a_failed_row(client, upload, stock, batchq_jobs):
+    page = upload("products.csv", PRODUCTS)
     batchq_jobs.run_pending()
-    assert stock_of(customer) == {"A-100": 12}
+    assert stock() == {"A-100": 12}
     assert b"1 saved, 1 failed" in client.get(page).content
 
     workbook = openpyxl.load_workbook(BytesIO(client.get(f"{page}/failed.xlsx").getvalue()))
@@ -35,15 +26,15 @@ def test_customer_corrects_a_failed_row(client, customer, batchq_jobs):
     cell.value = 7
     corrected = BytesIO()
     workbook.save(corrected)
-    upload(client, "failed.xlsx", corrected.getvalue())
+    upload("failed.xlsx", corrected.getvalue())
     batchq_jobs.run_pending()
-    assert stock_of(customer) == {"A-100": 12, "A-200": 7}
+    assert stock() == {"A-100": 12, "A-200": 7}
 
 
-def test_customer_can_read_why_rows_failed(client, customer, batchq_jobs):
+def test_customer_can_read_why_rows_failed(client, customer, upload, batchq_jobs):
     tools = Category.objects.create(name="Tools")
     rows = b"SKU,Name,Quantity,Category\nA-1,Anvil,1,Tools\nA-2,Magnet,1,Tols\n,Seed,1,\nA-1,Anvil,5,\n"
-    page = upload(client, "products.csv", rows)
+    page = upload("products.csv", rows)
     batchq_jobs.run_pending()
     assert list(customer.product_set.values_list("quantity", "category")) == [(5, tools.pk)]
     _, *failed = openpyxl.load_workbook(BytesIO(client.get(f"{page}/failed.xlsx").getvalue())).active.values
@@ -53,10 +44,29 @@ def test_customer_can_read_why_rows_failed(client, customer, batchq_jobs):
     ]
 
 
-def test_double_click_makes_one_upload(client, customer, batchq_jobs):
-    assert upload(client, "products.csv", PRODUCTS) == upload(client, "products.csv", PRODUCTS)
+def test_double_click_makes_one_upload(upload, stock, batchq_jobs):
+    assert upload("products.csv", PRODUCTS) == upload("products.csv", PRODUCTS)
     batchq_jobs.run_pending()
-    assert stock_of(customer) == {"A-100": 12}
+    assert stock() == {"A-100": 12}
+
+
+def test_any_sku_reaches_the_handler(client, upload, stock, batchq_jobs):
+    page = upload("products.csv", b"SKU,Name,Quantity\n" + b"A" * 300 + b",Anvil,1\nA\t1,Anvil,2\n")
+    batchq_jobs.run_pending()
+    assert stock() == {"A\t1": 2}
+    _, failed = openpyxl.load_workbook(BytesIO(client.get(f"{page}/failed.xlsx").getvalue())).active.values
+    assert "SKU: Ensure this value has at most 40 characters" in failed[1]
+
+
+@pytest.mark.filterwarnings("ignore:.*these columns are ignored")
+def test_page_of_an_expired_import_says_so(client, upload, batchq_jobs):
+    page = upload("products.csv", b"SKU,Name,Quantity,Notes\nA-1,Anvil,many,heavy\n")
+    batchq_jobs.run_for("8d")
+    Upload.objects.update(created_at=timezone.now() - timedelta(days=8))
+    text = client.get(page).content.decode()
+    assert "kept for 7 days" in text
+    assert "these columns are ignored" in text
+    assert client.get(f"{page}/failed.xlsx").status_code == 404
 
 
 @pytest.mark.batchq(schedules=True)
