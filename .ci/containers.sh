@@ -62,6 +62,8 @@ stand_in_images() {
   podman build --quiet --network=host --format=docker -t redis:8 -f - "$1/empty" <<END
 FROM python:3.13-slim
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends redis-server
+# The official image has no protected mode, so it accepts clients from other containers.
+RUN printf '#!/bin/sh\\nexec /usr/bin/redis-server "\$@" --protected-mode no\\n' >/usr/sbin/redis-server && chmod +x /usr/sbin/redis-server
 WORKDIR /data
 END
 }
