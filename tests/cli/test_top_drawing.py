@@ -16,7 +16,9 @@ from batchq.app import App
 from batchq.cli.top.draw import View, count, screen
 from batchq.cli.top.screen import act, keys_of
 from batchq.core.states import TOTALS
+from batchq.errors import QueueUnavailable
 from batchq.job import Buried, NewJob, QueueStats, new_id, pack_error, pack_row
+from batchq.stores.lists import POOLS
 
 
 def worker(number: int, **more: Any) -> dict[str, Any]:
@@ -216,3 +218,16 @@ def test_slots_of_two_dedicated_queues_fit_in_80_columns() -> None:
     current.masters[0]["workers"] += [worker(8, dedicated="mail"), worker(9, dedicated="webhooks", concurrency=200)]
     lines = [line.plain.rstrip() for line in screen(current, View(), 80, 24, 1.0)]
     assert "10 workers on 1 host, busy: main workers 8 of 8, mail 1 of 1, webhooks 1 of 200" in lines
+
+
+@pytest.mark.parametrize(
+    ("by_socket", "title"),
+    [
+        (False, "workers unknown, because the list of pools cannot be read"),
+        (True, "no workers, from the control socket"),
+    ],
+)
+def test_workers_are_unknown_if_neither_the_store_nor_the_socket_lists_them(by_socket, title):
+    current = snapshot(1, 0)
+    current.unread[POOLS], current.by_socket = QueueUnavailable("The node is down."), by_socket
+    assert title in [line.plain.rstrip() for line in screen(current, View(), 80, 24, 3.0)]
