@@ -136,7 +136,9 @@ class HandlerSummary:
 
         None if there are too few attempts to tell, or the difference is small. A time over an hour counts as one hour.
         """
-        times = [one.p95_ms for one in list(self.releases.values())[-2:] if one.p95_ms and one.count >= MIN_CHANGE_RUNS]
+        last_two = list(self.releases.values())[-2:]
+        with_enough_runs = [one for one in last_two if one.count >= MIN_CHANGE_RUNS]
+        times = [one.p95_ms for one in with_enough_runs if one.p95_ms]
         if len(times) < 2 or max(times) < max(min(times) * MIN_CHANGE_RATIO, min(times) + MIN_CHANGE_MS):
             return None
         return times[1] / times[0]
@@ -181,7 +183,10 @@ def summaries(store: Store, queues: Sequence[str], period_ms: int) -> Report:
         slots = dict(map(_parse, store.monitor().samples(queue, ring.slots)))
         deployments += _deployments([slots[at_ms] for at_ms in sorted(slots)])
         period = [slots.get(start_ms + step * ring.step_ms, {}) for step in range(steps)]
-        names = {name for releases in period for release in releases.values() for name in release.cells}
+        names: set[str] = set()
+        for releases in period:
+            for release in releases.values():
+                names.update(release.cells)
         handlers += (_summary(queue, name, period) for name in names)
     handlers.sort(key=lambda one: (-one.total.cpu_ms, one.handler, one.queue))
     # Each queue of a pool reports the same deployment.

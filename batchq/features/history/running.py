@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -36,13 +37,20 @@ def _reported(store: Store, job: Job) -> tuple[int, int] | None:
     for master in SharedLists(store).masters or ():
         # Releases before 0.4.0 report no calls.
         with suppress(LookupError, TypeError, ValueError):
-            calls = (call for worker in master["workers"] if worker["id"] == job.worker for call in worker["calls"])
-            for call in calls:
-                # A batch handler's call is named after its first job, and covers all that its worker holds.
+            for call in _calls_of_worker(master, job.worker):
                 is_same = (call["job"], call["token"]) == (job.id, job.attempts)
-                if call["queue"] == job.queue and (is_same or (call["batch"] and _is_active(store, job, call))):
+                if call["queue"] != job.queue:
+                    continue
+                # A batch handler's call is named after its first job, and covers all that its worker holds.
+                if is_same or (call["batch"] and _is_active(store, job, call)):
                     return int(master["at_ms"]), int(call["running_ms"])
     return None
+
+
+def _calls_of_worker(master: dict[str, Any], worker_id: str) -> Iterator[dict[str, Any]]:
+    for worker in master["workers"]:
+        if worker["id"] == worker_id:
+            yield from worker["calls"]
 
 
 def _is_active(store: Store, job: Job, call: dict[str, Any]) -> bool:
