@@ -48,36 +48,39 @@ def count_by(scan: Scan, by: str, limit: int | None = None) -> Shares:
         raise ConfigError(
             f"Cannot count jobs by {by!r:.60}. Use handler, group, sequence, status, arg:KEYWORD or arg:POSITION."
         )
-
-    def value_of(match: Match) -> str | None:
-        if match.job is None or by == "handler":
-            return match.outline.job
-        if by == "status":
-            return describe_status(match.job)
-        if not path:
-            return getattr(match.job, by) or None
-        value = argument_of(match.job, path, scan.registry)
-        if value is None and possible_arguments(match.job, path, scan.registry):
-            scan.unexamined.add((match.job.queue, match.job.id))
-        return value
-
-    def filter_of(value: str, job: Job | None) -> dict[str, str] | None:
-        if by == "status" and job:
-            return _status_filter(job)
-        return {"argument": f"{path}={value}"} if path else {_FILTERS[by]: value}
-
     counts: Counter[str | None] = Counter()
     oldest: dict[str | None, int] = {}
     filters: dict[str | None, dict[str, str] | None] = {None: None}
     matches = scan.matches(decode=by != "handler")
     for match in islice(matches, limit):
-        value, since_ms = value_of(match), match.outline.since_ms
+        value, since_ms = _value_of(match, by, path, scan), match.outline.since_ms
         counts[value] += 1
         oldest[value] = min(since_ms, oldest.get(value, since_ms))
         if value is not None and value not in filters:
-            filters[value] = filter_of(value, match.job)
+            filters[value] = _filter_for(value, match.job, by, path)
     rows = [Share(one, jobs, oldest[one], filters[one]) for one, jobs in counts.most_common()]
     return Shares(rows, counts.total(), next(matches, None) is not None, len(scan.unexamined))
+
+
+def _value_of(match: Match, by: str, path: str, scan: Scan) -> str | None:
+    """Return the value under which a job is counted. Add the job to `scan.unexamined` if its argument is in doubt."""
+    if match.job is None or by == "handler":
+        return match.outline.job
+    if by == "status":
+        return describe_status(match.job)
+    if not path:
+        return getattr(match.job, by) or None
+    value = argument_of(match.job, path, scan.registry)
+    if value is None and possible_arguments(match.job, path, scan.registry):
+        scan.unexamined.add((match.job.queue, match.job.id))
+    return value
+
+
+def _filter_for(value: str, job: Job | None, by: str, path: str) -> dict[str, str] | None:
+    """Return the filter for the jobs that are counted under the same value as this job."""
+    if by == "status" and job:
+        return _status_filter(job)
+    return {"argument": f"{path}={value}"} if path else {_FILTERS[by]: value}
 
 
 def _status_filter(job: Job) -> dict[str, str] | None:

@@ -116,7 +116,9 @@ def group_failures(scan: Scan, by: By = "error", limits: Mapping[State, int] | N
         outlines = scan.outlines(queue, state)
         examined = islice(outlines, limits[state] if limits else None)
         while page := list(islice(examined, MAX_JOBS)):
-            delayed = [job.id for job in page if job.kind] if state is State.DELAYED else []
+            delayed = []
+            if state is State.DELAYED:
+                delayed = [job.id for job in page if job.kind]
             failures.add(page, scan.store.monitor().limiters_of(queue, delayed) if delayed else ())
         if next(outlines, None):
             failures.truncated.append((queue, state))
@@ -143,7 +145,8 @@ class DeadJobs(Failures):
         matches, self._cursor = scan.read(queue, State.DEAD, self._cursor, MAX_JOBS, newest_first=True)
         self.add(match.outline for match in matches)
         self.read += len(matches)
-        new = {one.newest.id: one.id for one in self.groups if one.queue == queue and one.id not in self.examples}
+        without_example = [one for one in self.groups if one.id not in self.examples]
+        new = {one.newest.id: one.id for one in without_example if one.queue == queue}
         self.examples |= {new[job.id]: job for job in store.monitor().read(queue, list(new))}
         if not self._cursor:
             del self._unread[0]

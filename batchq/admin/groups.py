@@ -99,7 +99,9 @@ def _rank(monitor: Monitor, queue: str, kind: Literal["group", "sequence"], top:
         scanned += len(page)
         if not cursor or scanned >= scan_limit:
             break
-    waiting = [one for one in found.values() if kind == "group" or one.jobs > 1]
+    waiting = list(found.values())
+    if kind == "sequence":
+        waiting = [one for one in waiting if one.jobs > 1]
     largest = nsmallest(top, waiting, key=lambda one: (-one.jobs, one.enqueued_ms))
     oldest = nsmallest(top, waiting, key=lambda one: (one.enqueued_ms, -one.jobs))
     return Ranking(largest, oldest, len(found), bool(cursor))

@@ -209,27 +209,37 @@ class Poller(threading.Thread):
     def _find_problems(self) -> None:
         """Run the checks that cost nothing, and the next few of those that read."""
         snapshot, now = self.snapshot, SYSTEM.monotonic()
-        broken = {name: error for name, error in self._broken.items() if name in snapshot.queues}
-        stats = {name: one.stats for name, one in snapshot.queues.items() if one.seen and name not in broken}
-        inspection = Inspection(self._store, self._settings, snapshot.masters, stats, broken, self._read_outboxes)
-        inspection.unavailable = {name: error for name, error in self._unavailable.items() if name in snapshot.queues}
-        inspection.unread = snapshot.unread
+        inspection = self._new_inspection()
         if not self._steps and now >= self._checks_at:
             self._steps.extend(plan(snapshot.queues, reads=True))
             self._checks_at = now + READ_INTERVAL_S
-        while self._steps and inspection.commands < CHECK_COMMANDS:
-            step = self._steps[0]
-            if not step.queue or step.queue in stats:
-                self._findings[step] = step.run(inspection)
-            elif step.queue in snapshot.queues and step.queue not in broken | self._unavailable:
-                break  # The queue's statistics have not been read yet.
-            self._steps.popleft()
+        self._run_next_checks(inspection)
         # A costly check delays the next round of checks. It must not freeze the queues and workers.
         self._spent += min(inspection.commands, CHECK_COMMANDS)
         self._checks_at += inspection.commands / (BUDGET * CHECK_SHARE)
-        current = (found for step, found in self._findings.items() if not step.queue or step.queue in stats)
+        current = (found for step, found in self._findings.items() if _has_its_stats(step, inspection))
         snapshot.problems = list_problems(inspection, chain.from_iterable(current))
         snapshot.is_checked = snapshot.is_checked or not self._steps
+
+    def _new_inspection(self) -> Inspection:
+        snapshot = self.snapshot
+        broken = {name: error for name, error in self._broken.items() if name in snapshot.queues}
+        seen = {name: one.stats for name, one in snapshot.queues.items() if one.seen}
+        stats = {name: one for name, one in seen.items() if name not in broken}
+        inspection = Inspection(self._store, self._settings, snapshot.masters, stats, broken, self._read_outboxes)
+        inspection.unavailable = {name: error for name, error in self._unavailable.items() if name in snapshot.queues}
+        inspection.unread = snapshot.unread
+        return inspection
+
+    def _run_next_checks(self, inspection: Inspection) -> None:
+        """Run planned checks, and keep their findings, until they have sent `CHECK_COMMANDS` commands."""
+        while self._steps and inspection.commands < CHECK_COMMANDS:
+            step = self._steps[0]
+            if _has_its_stats(step, inspection):
+                self._findings[step] = step.run(inspection)
+            elif step.queue in self.snapshot.queues and step.queue not in inspection.broken | self._unavailable:
+                break  # The queue's statistics have not been read yet.
+            self._steps.popleft()
 
     def _with_progress(self, masters: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Add the progress, as text, to each worker whose job has run for at least a second."""
@@ -305,3 +315,8 @@ class Poller(threading.Thread):
 def _unread(name: str) -> QueueHealth:
     stats = QueueStats(False, {state.value: 0 for state in COUNTED}, dict.fromkeys(TOTALS, 0), 0)
     return QueueHealth(name, stats)
+
+
+def _has_its_stats(step: Step, inspection: Inspection) -> bool:
+    """Return whether the inspection has the statistics of a check's queue, or the check is about no queue."""
+    return not step.queue or step.queue in inspection.stats

@@ -103,13 +103,15 @@ class Timeline(NamedTuple):
         """Return the step whose exception ended the last failed attempt, unless the job has got past it."""
         job, error = self.job, self.job.errors[0] if self.job.errors else {}
         name, ended_ms = error.get("step"), error.get("at_ms")
-        is_past = job.state is State.COMPLETED or job.waits_for is not None or any(one.label == name for one in steps)
+        is_saved = any(one.label == name for one in steps)
+        is_past = job.state is State.COMPLETED or job.waits_for is not None or is_saved
         if is_past or not isinstance(name, str) or not isinstance(ended_ms, int):
             return None
         # Only the start of the attempt is stored. The step began after those that the attempt saved.
-        earlier = (error.get("started_ms"), *(one.ended_ms for one in steps))
-        started_ms = max((ms for ms in earlier if isinstance(ms, int) and ms <= ended_ms), default=ended_ms)
-        attempts = job.attempt - (job.state is State.ACTIVE)
+        times = (error.get("started_ms"), *(one.ended_ms for one in steps))
+        known_times = [ms for ms in times if isinstance(ms, int)]
+        started_ms = max((ms for ms in known_times if ms <= ended_ms), default=ended_ms)
+        attempts = job.attempt - 1 if job.state is State.ACTIVE else job.attempt
         text = self._masked(error) + (f" ({attempts} attempts)" if attempts > 1 else "")
         return StepRow(len(steps) + 1, name, "step", "failed", started_ms, ended_ms, None, None, text)
 
@@ -147,11 +149,9 @@ def _state_at(end: Signal) -> str:
 
 def describe_cancellation(job: Job, view: StepsView) -> str:
     """Name the children that a cancelled job waits for. Returns "" if there are none."""
-    children = [
-        f"{mask_text(call.step.label)} ({call.child[1]})"
-        for call in view.calls
-        if call.child and call.step.state == "waiting" and call.child_end is None
-    ]
+    waiting = [call for call in view.calls if call.step.state == "waiting"]
+    unfinished = [call for call in waiting if call.child_end is None]
+    children = [f"{mask_text(call.step.label)} ({call.child[1]})" for call in unfinished if call.child]
     if not (children and view.is_cancelled and job.waits_for):
         return ""
     names = ", ".join(children[:3]) + (f" and {len(children) - 3:,} more" if len(children) > 3 else "")
