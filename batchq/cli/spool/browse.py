@@ -128,8 +128,7 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
                     print_error(str(error))
                     continue
             else:
-                *queue, job_id = [part for part in place.split("/", 2) if part not in STATES]
-                job = find_job(store, job_id, queue[0] if queue else None) if job_id.isprintable() else None
+                job = _job_at(store, place)
                 if job is None:
                     failed = True
                     print_error(f"{clean(place):.200}: no such job; `batchq spool ls` lists the spool's contents")
@@ -140,3 +139,11 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
             sys.stdout.buffer.write(data)
             sys.stdout.buffer.flush()
     return FAILED if failed else DONE
+
+
+def _job_at(store: SpoolStore, place: str) -> Job | None:
+    """Return the job at a path such as QUEUE/STATE/ID, in which the queue and the state are optional."""
+    *queue, job_id = [part for part in place.split("/", 2) if part not in STATES]
+    if not job_id.isprintable():
+        return None
+    return find_job(store, job_id, queue[0] if queue else None)

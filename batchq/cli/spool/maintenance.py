@@ -134,7 +134,11 @@ def _show(answer: QueryResult, as_json: bool) -> None:
             json_line(dict(zip(answer.columns, map(_plain, row), strict=True)), indent=False)
         return
     table = OutputTable(*(Column(name, wrap=True) for name in answer.columns))
-    table.page([["" if value is None else str(_plain(value)) for value in row] for row in answer.rows])
+    table.page([list(map(_cell_text, row)) for row in answer.rows])
+
+
+def _cell_text(value: object) -> str:
+    return "" if value is None else str(_plain(value))
 
 
 def _plain(value: Any) -> Any:

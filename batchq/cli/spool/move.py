@@ -67,7 +67,11 @@ def _join(names: list[str]) -> str:
 def _refuse_to_cut_short(spool: SpoolStore, workflows: list[WorkflowStats]) -> None:
     growing = workflows_with_added_steps(spool)
     unfinished = [flow for flow in workflows if not flow.finished]
-    if ids := [flow.id for flow in unfinished if flow.counts.get("waiting") or flow.id in growing]:
+
+    def has_later_jobs(flow: WorkflowStats) -> bool:
+        return bool(flow.counts.get("waiting")) or flow.id in growing
+
+    if ids := [flow.id for flow in unfinished if has_later_jobs(flow)]:
         raise SpoolError(
             f"spool: {spool.path}: nothing was moved, because the later jobs of these workflows would never run: "
             f"{_join(ids)}; let a pool finish them on the spool, or cancel each, as in "
@@ -81,7 +85,8 @@ def _has_waiting_jobs(store: Store, queue: str) -> bool:
 
 
 def _warn_of_newer_jobs(spool: SpoolStore, store: RedisStore) -> None:
-    if queues := [name for name in spool.queues() if _has_waiting_jobs(spool, name) and _has_waiting_jobs(store, name)]:
+    to_move = (name for name in spool.queues() if _has_waiting_jobs(spool, name))
+    if queues := [name for name in to_move if _has_waiting_jobs(store, name)]:
         say(
             f"batchq: Redis already has jobs in {_join(queues)}; any that producers sent there overtake the moved "
             "jobs, even in a sequence, and a unique job that is in both stores runs twice"

@@ -65,7 +65,8 @@ def check(path: str | None, repair: bool, quick: bool, as_json: bool) -> int:
             write(f"{_LEVELS.get(one.level, one.level):<10}  {clean(one.text)}\n")
         write("no problems remain\n" if well else "")
     flush()
-    if not well and not repair and any(one.level == "mendable" for one in found):
+    is_repairable = any(one.level == "mendable" for one in found)
+    if not well and not repair and is_repairable:
         say("batchq: run with --repair to fix the problems marked repairable")
     return DONE if well else FAILED
 
