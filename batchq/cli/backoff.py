@@ -112,13 +112,37 @@ def _policy(
         return found, attempts or most, f"handler {job}"
     if delays is not None and (base_ms is not None or fixed):
         raise click.UsageError("--delays: cannot be combined with --base or --fixed")
-    steps = delays or (base_ms if base_ms is not None else 1000,)
-    cap = cap_ms if cap_ms is not None else max(DEFAULT.cap_ms, *steps)
-    chosen = 0.0 if full_jitter else (DEFAULT.jitter if jitter is None else jitter)
-    name = "delays" if delays else ("fixed" if fixed else "exponential")
-    words = "full jitter" if full_jitter else f"jitter {chosen:g}"
-    curve = Curve(steps, cap, doubling=not fixed and delays is None, jitter=chosen, full=full_jitter)
-    return curve, attempts or config.load({}).max_attempts, f"{name} from {span(steps[0])}, cap {span(cap)}, {words}"
+    policy, title = _curve_from_options(base_ms, cap_ms, jitter, delays, full_jitter=full_jitter, fixed=fixed)
+    return policy, attempts or config.load({}).max_attempts, title
+
+
+def _curve_from_options(
+    base_ms: int | None,
+    cap_ms: int | None,
+    jitter: float | None,
+    delays: tuple[int, ...] | None,
+    *,
+    full_jitter: bool,
+    fixed: bool,
+) -> tuple[Curve, str]:
+    """Return the curve and its title. Options that are None get their defaults."""
+    if base_ms is None:
+        base_ms = 1000
+    if delays:
+        name, steps = "delays", delays
+    elif fixed:
+        name, steps = "fixed", (base_ms,)
+    else:
+        name, steps = "exponential", (base_ms,)
+    if cap_ms is None:
+        cap_ms = max(DEFAULT.cap_ms, *steps)
+    if full_jitter:
+        jitter = 0.0
+    elif jitter is None:
+        jitter = DEFAULT.jitter
+    policy = Curve(steps, cap_ms, doubling=name == "exponential", jitter=jitter, full=full_jitter)
+    jitter_text = "full jitter" if full_jitter else f"jitter {jitter:g}"
+    return policy, f"{name} from {span(steps[0])}, cap {span(cap_ms)}, {jitter_text}"
 
 
 def _handler(name: str, app: str | None) -> tuple[Curve | Called, int]:

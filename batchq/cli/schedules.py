@@ -74,7 +74,7 @@ def schedules(
         raise click.UsageError(f"Missing schedule name. Use `batchq schedules {action} NAME`.")
     job_id, has_more = None, False
     with open_app(url, prefix, only_look=True) as app:
-        if action is not None and action in _ACTIONS and name is not None:
+        if action in _ACTIONS and name is not None:
             job_id = _ACTIONS[action](app.store, name, queue)
             found = get_schedules(app.store, name, queue)
             if action == "show" and not found:
@@ -99,7 +99,9 @@ def schedules(
 
 def _page(store: Store, start: str, queue: str | None, after: str, limit: int) -> tuple[list[ScheduleInfo], bool]:
     """Return a page of the list, and whether another follows. The first page has all declared schedules."""
-    found = [] if after else [one for one in list_schedules(store, queue) if one.name.startswith(start)]
+    found = []
+    if not after:
+        found = [one for one in list_schedules(store, queue) if one.name.startswith(start)]
     stored = list_stored(store, start, queue, after)
     found += islice(stored, limit or None)
     return found, next(stored, None) is not None
@@ -121,7 +123,11 @@ def _timing(one: ScheduleInfo) -> str:
 
 
 def _relative(ms: int | None, now_ms: int) -> str:
-    return "-" if ms is None else f"in {span(ms - now_ms)}" if ms > now_ms else f"{span(now_ms - ms)} ago"
+    if ms is None:
+        return "-"
+    if ms > now_ms:
+        return f"in {span(ms - now_ms)}"
+    return f"{span(now_ms - ms)} ago"
 
 
 def _duration(ms: int | None) -> str:

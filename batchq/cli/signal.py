@@ -11,6 +11,7 @@ from batchq.cli.params import open_app, takes_json, takes_queue, takes_store
 from batchq.core.steps import MAX_SIGNAL_BYTES
 from batchq.errors import SignalRefused
 from batchq.features.steps.queries import has_timed_out, renamed_wait_hint, saved_steps
+from batchq.job import Job
 
 
 @click.command("signal")
@@ -59,10 +60,15 @@ def signal(
         json_line(answer | ({"sent": True} if is_sent else {"sent": False, "reason": "duplicate"}))
     else:
         write(f"{job_id}  {'sent' if is_sent else 'already sent with this key'}\n")
-    if is_sent and is_late:
+    if is_sent and job is not None:
+        _note_if_kept_for_later(job, name, hint, is_late=is_late)
+
+
+def _note_if_kept_for_later(job: Job, name: str, hint: str, *, is_late: bool) -> None:
+    if is_late:
         flush()
         say(f"batchq: the wait for {name!r} has timed out, so only a later wait can receive this signal")
-    elif is_sent and job and job.waits_for and name not in job.waits_for:
+    elif job.waits_for and name not in job.waits_for:
         flush()
         say(f"batchq: the job waits for {' or '.join(map(repr, job.waits_for))}, so this signal is kept for later")
         if hint:

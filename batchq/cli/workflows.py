@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from itertools import groupby, islice
+from typing import NoReturn
 
 import click
 
@@ -115,10 +116,10 @@ def workflow(
             raise Failed
         # Reject an invalid --state before changing anything.
         flow.steps(state)
-        if (resume and not flow.resume()) or (cancel and not flow.cancel()):
-            verb = "resume" if resume else "cancel"
-            say(f"batchq: error: Workflow {flow.id} is {flow.progress().state} and has no steps to {verb}.")
-            raise Failed
+        if resume and not flow.resume():
+            _fail_without_steps(flow, "resume")
+        if cancel and not flow.cancel():
+            _fail_without_steps(flow, "cancel")
         shown = None
         diagnosis = Diagnosis(
             app.producer,
@@ -137,17 +138,26 @@ def workflow(
                     break
                 diagnosis.warn_if_due()
             time.sleep(every_ms / 1000)
+    _note_omitted_steps(stats, state, len(steps), limit)
+    return FAILED if watch and stats.state != "completed" else DONE
+
+
+def _fail_without_steps(flow: Workflow, verb: str) -> NoReturn:
+    say(f"batchq: error: Workflow {flow.id} is {flow.progress().state} and has no steps to {verb}.")
+    raise Failed
+
+
+def _note_omitted_steps(stats: WorkflowStats, state: str | None, shown: int, limit: int) -> None:
     total = next((count for name, count in stats.counts.items() if name == state), stats.total)
     if 0 < limit < total:
-        say(f"batchq: Showing {len(steps)} of {total} steps. Use --limit 0 for all.")
-    return FAILED if watch and stats.state != "completed" else DONE
+        say(f"batchq: Showing {shown} of {total} steps. Use --limit 0 for all.")
 
 
 def _show(
     store: Store, flow: Workflow, stats: WorkflowStats, steps: list[StepInfo], *, as_json: bool, watch: bool
 ) -> None:
     failures = list(islice(flow.steps("failed"), min(10, stats.counts["failed"])))
-    counts = ", ".join(f"{count} {name}" for name, count in stats.counts.items() if count) or "none"
+    counts = _describe_counts(stats)
     if as_json:
         lists = {"steps": [one.as_dict() for one in steps], "failures": [one.as_dict() for one in failures]}
         json_line(stats.as_dict() | lists, indent=not watch)
@@ -169,12 +179,20 @@ def _show(
     flush()
 
 
+def _describe_counts(stats: WorkflowStats) -> str:
+    parts = [f"{count} {name}" for name, count in stats.counts.items() if count]
+    return ", ".join(parts) or "none"
+
+
 def _causes(store: Store, steps: Sequence[StepInfo]) -> dict[str, str]:
     """Return why the steps' jobs wait, by id, if the cause is worth naming."""
     waiting = (step for step in steps if step.job_state in ("pending", "delayed"))
     jobs = [job for step in waiting if (job := store.get(step.queue, step.id))]
-    waits = zip(jobs, explain_waits(store, jobs), strict=True)
-    return {job.id: _CAUSES[wait.cause] for job, wait in waits if wait and wait.cause in _CAUSES}
+    causes = {}
+    for job, wait in zip(jobs, explain_waits(store, jobs), strict=True):
+        if wait and wait.cause in _CAUSES:
+            causes[job.id] = _CAUSES[wait.cause]
+    return causes
 
 
 def _row(step: StepInfo, cause: str | None) -> list[str]:
