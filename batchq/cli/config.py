@@ -30,11 +30,13 @@ def config(names: tuple[str, ...], changed: bool, as_json: bool) -> None:
     asked = {ALIASES.get(name, name): name for name in names}
     with open_app() as app:
         found = {key: (value, source) for key, value, source in app.settings.effective()}
-    shown = [
-        (key, value, source)
-        for key, (value, source) in found.items()
-        if (not names or key in asked) and not (changed and source == "default")
-    ]
+    shown = []
+    for key, (value, source) in found.items():
+        if names and key not in asked:
+            continue
+        if changed and source == "default":
+            continue
+        shown.append((key, value, source))
     if as_json:
         json_line({asked.get(key, key): {"value": value, "source": source} for key, value, source in shown})
         return

@@ -43,7 +43,8 @@ def imports(
     batchq imports
     batchq imports import-5f0c2a91b7de --follow --failed failed.xlsx
     """
-    if import_id is None and any(value for name, value in flags.items() if name != "as_json"):
+    has_action = any(value for name, value in flags.items() if name != "as_json")
+    if has_action and import_id is None:
         raise click.UsageError("Name the import. `batchq imports` lists their ids", click.get_current_context())
     with open_app(url, prefix, only_look=True) as app:
         if import_id is not None:

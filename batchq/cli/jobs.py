@@ -141,7 +141,8 @@ def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -
         return scan.newest_dead(PAGE) if newest else Listing(scan, limit=wanted)
 
     search = scan.selection.search
-    found = exact_first(read, search, _note_partly_ranked) if search and not (as_json or newest) else read()
+    keeps_order = as_json or newest
+    found = exact_first(read, search, _note_partly_ranked) if search and not keeps_order else read()
     now_ms, count = scan.store.now_ms(), 0
     # Scripts may depend on the columns that a pipe gets.
     is_terminal = on_terminal()
@@ -192,7 +193,9 @@ def _arguments(job: Job) -> str:
 def _status(job: Job, wait: WaitReason | None, now_ms: int) -> str:
     error = first_line(mask_text(Outline.of(job).failure)) if job.errors else ""
     if wait:
-        return wait.text + (f" Last error: {error}" if error and job.attempt and job.waits_for is None else "")
+        if error and job.attempt and job.waits_for is None:
+            return f"{wait.text} Last error: {error}"
+        return wait.text
     match job.state:
         case "dead":
             return f"{span(now_ms - job.since_ms)} ago, {job.reason}" + (f": {error}" if error else "")

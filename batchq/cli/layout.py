@@ -54,7 +54,8 @@ class _Line:
         self._needed = needed
         self._width = width
         self._shrunk: list[int] = []
-        self.widths = {at: cell for at, cell in enumerate(needed) if cell and not columns[at].optional}
+        filled = [at for at, cell in enumerate(needed) if cell]
+        self.widths = {at: needed[at] for at in filled if not columns[at].optional}
         self.moved: list[int] = []
 
     def _free(self) -> int:
@@ -93,7 +94,8 @@ class _Line:
     def share_free_space(self) -> None:
         """Widen the shrunk columns, narrowest first."""
         while self._free() > 0:
-            narrow = [at for at in self._shrunk if at in self.widths and self.widths[at] < self._needed[at]]
+            shown = [at for at in self._shrunk if at in self.widths]
+            narrow = [at for at in shown if self.widths[at] < self._needed[at]]
             if not narrow:
                 break
             self.widths[min(narrow, key=self.widths.__getitem__)] += 1

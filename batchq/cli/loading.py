@@ -124,7 +124,9 @@ def _adapt(foreign: object, adapter: str, spec: str) -> App:
 
 
 def _only_app(module: ModuleType, spec: str) -> str:
-    apps = _apps_of(module) or [name for name, value in vars(module).items() if _adapter_of(value)]
+    apps = _apps_of(module)
+    if not apps:
+        apps = [name for name, value in vars(module).items() if _adapter_of(value)]
     if "app" in apps:
         return "app"
     if len(apps) == 1:
@@ -171,8 +173,8 @@ def _own_frames(error: BaseException) -> list[traceback.FrameSummary]:
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<frozen")]
     here = str(Path(__file__).parents[1])
     frames = [frame for frame in frames if not frame.filename.startswith(here + os.sep)]
-    libraries = {sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")}
-    own = [frame for frame in frames if not any(frame.filename.startswith(lib + os.sep) for lib in libraries)]
+    libraries = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
+    own = [frame for frame in frames if not frame.filename.startswith(libraries)]
     return own or frames
 
 
@@ -182,12 +184,16 @@ def _not_found(name: str) -> str:
     parent, _, last = name.rpartition(".")
     folder = Path(os.getcwd(), *parent.split(".")) if parent else Path.cwd()
     try:
-        there = {path.stem for path in folder.iterdir() if path.suffix == ".py" or (path / "__init__.py").exists()}
+        there = {path.stem for path in folder.iterdir() if _is_module_or_package(path)}
     except OSError:
         there = set()
     near = get_close_matches(last, sorted(there), n=3)
     hint = f"; similar names in {folder}: {', '.join(near)}" if near else f"; {folder} was searched first"
     return f"{name}: no such module{hint}"
+
+
+def _is_module_or_package(path: Path) -> bool:
+    return path.suffix == ".py" or (path / "__init__.py").exists()
 
 
 def _near(module: ModuleType, path: str) -> str:

@@ -217,7 +217,8 @@ def fields(pairs: Iterable[tuple[str, str]]) -> None:
     cleaned = [(name, clean(value)) for name, value in pairs]
     width = max((len(name) for name, _ in cleaned), default=0)
     for name, value in cleaned:
-        write_wrapped(name.ljust(width) + "  " * bool(value), value)
+        gap = "  " if value else ""
+        write_wrapped(name.ljust(width) + gap, value)
 
 
 def write_wrapped(label: str, text: str) -> None:

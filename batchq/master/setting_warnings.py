@@ -65,7 +65,8 @@ def _used_queues(store: Store, handled: Sequence[str]) -> set[str]:
     if names := store.queues():
         # One call finds most of the used queues. Another may have had only delayed or cancelled jobs.
         used.update(name for name, levels in zip(names, store.levels(names), strict=True) if any(levels))
-        used |= {name for name in names if name not in used and store.enqueued_total(name).jobs}
+        others = [name for name in names if name not in used]
+        used.update(name for name in others if store.enqueued_total(name).jobs)
     return used
 
 
