@@ -43,9 +43,10 @@ def counted_jobs(scan: Scan, asked_ms: int, count: int) -> changes.Targets:
     if not saved:
         return targets
     names = set(orjson.loads(saved))
-    return {
-        (queue, state): [one for one in ids if f"{queue} {one}" in names] for (queue, state), ids in targets.items()
-    }
+    counted: changes.Targets = {}
+    for (queue, state), ids in targets.items():
+        counted[queue, state] = [one for one in ids if f"{queue} {one}" in names]
+    return counted
 
 
 def _key(scan: Scan, asked_ms: int, count: int) -> str:

@@ -48,13 +48,15 @@ def _dependencies(steps: Sequence[StepInfo]) -> dict[int, set[int]]:
     awaited = {index for step in steps for index in step.after}
     ends: dict[int, set[int]] = {}
     for step in reversed(steps):
-        last = {end for child in added[step.index] if child not in awaited for end in ends[child]}
+        last_children = [child for child in added[step.index] if child not in awaited]
+        last = {end for child in last_children for end in ends[child]}
         ends[step.index] = last or {step.index}
-    return {
-        step.index: {end for index in step.after for end in ends.get(index, ())}
-        or (set() if step.added_by is None else {step.added_by})
-        for step in steps
-    }
+    parents = {}
+    for step in steps:
+        parents[step.index] = {end for index in step.after for end in ends.get(index, ())}
+        if not parents[step.index] and step.added_by is not None:
+            parents[step.index] = {step.added_by}
+    return parents
 
 
 def _columns(steps: Sequence[StepInfo], level: dict[int, int], focus: int | None) -> list[list[StepInfo]]:
@@ -86,7 +88,7 @@ def lay_out(steps: Sequence[StepInfo]) -> GraphLayout:
     level: dict[int, int] = {}
     for index in TopologicalSorter(parents).static_order():
         level[index] = max((level[parent] + 1 for parent in parents[index]), default=0)
-    focus = next((step.index for state in ("failed", "enqueued") for step in steps if step.state == state), None)
+    focus = _focus(steps)
     columns = [_rows(column, level) for column in _columns(steps, level, focus)]
     rows = max(map(len, columns), default=1)
     nodes, place = [], {}
@@ -103,3 +105,12 @@ def lay_out(steps: Sequence[StepInfo]) -> GraphLayout:
     ]
     width = max(0, len(columns) - 1) * COLUMN + NODE_WIDTH + 4
     return GraphLayout(width, (rows - 1) * ROW + NODE_HEIGHT + 4, nodes, edges, focus)
+
+
+def _focus(steps: Sequence[StepInfo]) -> int | None:
+    """Return the index of the first failed step, or else of the first enqueued one."""
+    for state in ("failed", "enqueued"):
+        for step in steps:
+            if step.state == state:
+                return step.index
+    return None

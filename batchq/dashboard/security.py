@@ -42,7 +42,9 @@ def is_loopback(host: str) -> bool:
 def local_only(request: Any) -> bool:
     """An `auth` callback that admits direct connections from this machine. Do not use it behind a reverse proxy."""
     peer = request.META.get("REMOTE_ADDR") if hasattr(request, "META") else request.client and request.client.host
-    return is_loopback(peer or "") and not any(name in request.headers for name in _PROXY_HEADERS)
+    if not is_loopback(peer or ""):
+        return False
+    return not any(name in request.headers for name in _PROXY_HEADERS)
 
 
 def basic_auth(user: str, password: str) -> Callable[[Any], str]:

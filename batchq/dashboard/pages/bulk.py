@@ -157,7 +157,8 @@ def workflow(context: Context) -> Values:
         jobs = map(context.redactor.job, step_jobs(store, flow, steps))
         wanted = runs.RunFilter(id_prefix=f"{flow.id}.", since_ms=flow.created_ms - 60_000)
         last_runs = {run.job_id: run for run in reversed(runs.find(store, wanted, MAX_STEP_RUNS))}
-        queued = [job for step in steps if step.state == "enqueued" and (job := store.get(step.queue, step.id))]
+        enqueued_steps = [step for step in steps if step.state == "enqueued"]
+        queued = [job for step in enqueued_steps if (job := store.get(step.queue, step.id))]
         waits = dict(zip((job.id for job in queued), waits_of(context, queued), strict=True))
         rows = [
             {

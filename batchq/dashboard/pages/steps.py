@@ -24,6 +24,7 @@ def steps_of(context: Context, job: Job) -> Values:
     rows = [timeline.step(*pair) for pair in enumerate(saved.steps[start:][:PAGE_SIZE], start + 1)]
     failed = timeline.failed_step(saved.steps) if start + PAGE_SIZE >= total else None
     signals = map(timeline.signal, saved.signals[:PAGE_SIZE])
+    awaited = job.waits_for or ()
     return {
         "steps": [row._replace(name=mask_text(row.name)) for row in rows],
         "step_count": total,
@@ -32,7 +33,7 @@ def steps_of(context: Context, job: Job) -> Values:
         "signal_count": len(saved.signals),
         "steps_damaged": saved.is_damaged,
         "_calls": timeline.rows(context.raw_store, view, start_of_calls, start_of_calls + PAGE_SIZE),
-        "_awaited": [name for name in job.waits_for or () if not child_of(name)],
+        "_awaited": [name for name in awaited if not child_of(name)],
         "_call_count": len(view.calls),
         "_cancellation": describe_cancellation(job, view),
         "_signal_hint": renamed_wait_hint(job, saved.steps),
