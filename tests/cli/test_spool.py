@@ -102,6 +102,15 @@ def test_ls_and_cat_show_jobs_and_inbox_files(run: Run, scene: JobFactory, path:
     run("spool", "cat", "inbox/../queue.db").refused(1, "expected inbox/<folder>/<file>")
 
 
+def test_cat_accepts_ids_and_queues_that_are_named_like_a_state(run: Run, scene: JobFactory) -> None:
+    scene.pending("p", queue="active", n=1)
+    run("spool", "cat", "dead").refused(1, "no such job")
+    scene.pending("p", queue="pending", n=2)
+    scene.pending("dead", queue="mail", n=3)
+    paths = {"active/pending/p": 1, "pending/pending/p": 2, "mail/pending/dead": 3, "pending/dead": 3, "dead": 3}
+    assert [job["kwargs"]["n"] for job in run("spool", "cat", *paths).ended(0).lines] == list(paths.values())
+
+
 def test_rejected_file_can_be_corrected_and_accepted(run: Run, scene: JobFactory, path: Path) -> None:
     drop(path, "order.json", '{"job":')
     ingest(scene.store)

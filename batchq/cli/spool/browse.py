@@ -143,7 +143,9 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
 
 def _job_at(store: SpoolStore, place: str) -> Job | None:
     """Return the job at a path such as QUEUE/STATE/ID, in which the queue and the state are optional."""
-    *queue, job_id = [part for part in place.split("/", 2) if part not in STATES]
+    *folders, job_id = place.split("/", 2)
     if not job_id.isprintable():
         return None
-    return find_job(store, job_id, queue[0] if queue else None)
+    if len(folders) == 1 and folders[0] in STATES:
+        return find_job(store, job_id, None)
+    return find_job(store, job_id, folders[0] if folders else None)
