@@ -65,7 +65,9 @@ def only_table(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
         for member in archive.infolist()
         if not member.filename.endswith("/") and not PurePosixPath(member.filename).name.startswith(".")
     ]
-    tables = [member for member in files if member.filename.lower().endswith(_TABLES)] or files
+    tables = [member for member in files if member.filename.lower().endswith(_TABLES)]
+    if not tables:
+        tables = files
     if len(tables) != 1:
         names = listed(member.filename for member in tables) or "no files"
         raise InputRefused(f"A zip archive must contain one table, but this one has {names}. Unpack it first.")

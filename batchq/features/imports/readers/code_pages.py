@@ -10,6 +10,7 @@ import re
 import unicodedata
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from batchq.features.imports.readers.rows import InputRefused, shorten
@@ -96,7 +97,8 @@ def check_western(cells: list[bytes], warn: Callable[[str], None], *, has_utf8: 
     text = b"\n".join(cells)
     words = [word for word in dict.fromkeys(_WORD.findall(_SYMBOLS.sub(b" ", text))) if not word.isascii()]
     rival = _find_rival(words[:_MAX_WORDS])
-    if has_utf8 or (rival and rival.is_likely) or _NOT_WESTERN.search(text):
+    has_likely_rival = rival is not None and rival.is_likely
+    if has_utf8 or has_likely_rival or _NOT_WESTERN.search(text):
         raise InputRefused(
             "The text is not UTF-8 and does not look like Windows-1252. Saving the file as UTF-8 or xlsx avoids "
             "this. Specify --encoding, with the name under which "
@@ -114,7 +116,8 @@ def _readings(text: bytes, rival: _Rival | None, *, only_fitting: bool = False) 
     words = [word for word in words if not word.isascii()][:_MAX_WORDS]
     groups = _group_encodings(_decode_words(text, words), len(words))
     if only_fitting and rival:
-        groups = {read: names for read, names in groups.items() if any(_fits(rival.example, name) for name in names)}
+        fits_example = partial(_fits, rival.example)
+        groups = {read: names for read, names in groups.items() if any(map(fits_example, names))}
     shown_words = {" or ".join(names): " ".join(shorten(word, 20) for word in read) for read, names in groups.items()}
     return "; ".join(f"{names}: {read}" for names, read in shown_words.items())
 
@@ -150,26 +153,47 @@ def _fits(word: bytes, encoding: str) -> bool:
     return encoding == "cp1252" or any(_spelled([word], encoding, language) for language in _OTHERS.get(encoding, ()))
 
 
-def _find_rival(words: list[bytes]) -> _Rival | None:
-    """Return the code page that fits the words best, among those that read them differently and fit well enough."""
-    western = [_spelled(words, "cp1252", language) for language in _WESTERN]
-    in_one_language, in_any_language = max(map(len, western)), set().union(*western)
+class _WesternReading(NamedTuple):
+    """How well Windows-1252 explains some words."""
+
+    #: The most words that a single language spells.
+    in_one_language: int
+    in_any_language: set[bytes]
+    #: Those words, and the ones that are plausible for another reason, such as a symbol.
+    explained: set[bytes]
+
+
+def _read_as_western(words: list[bytes]) -> _WesternReading:
+    by_language = [_spelled(words, "cp1252", language) for language in _WESTERN]
+    in_one_language = max(map(len, by_language))
+    in_any_language = set().union(*by_language)
     explained = in_any_language | set(filter(_WITH_SYMBOL.fullmatch, words))
     if any(map(_TYPICALLY_ICELANDIC.search, words)):
         icelandic = _spelled(words, "cp1252", _ICELANDIC)
         explained |= icelandic
         in_any_language |= set(filter(_TYPICALLY_ICELANDIC.search, icelandic))
         in_one_language = max(in_one_language, len(icelandic))
+    return _WesternReading(in_one_language, in_any_language, explained)
+
+
+def _read_differently(words: list[bytes], encoding: str) -> list[bytes]:
+    """Return the words that have other characters in this encoding than in Windows-1252."""
+    return [word for word in words if word.decode(encoding, "replace") != word.decode("cp1252", "replace")]
+
+
+def _find_rival(words: list[bytes]) -> _Rival | None:
+    """Return the code page that fits the words best, among those that read them differently and fit well enough."""
+    western = _read_as_western(words)
     readings = [(name, _spelled(words, name, language)) for name in _OTHERS for language in _OTHERS[name]]
     for name, spelled in sorted(readings, key=lambda reading: -len(reading[1])):
-        differing = [word for word in words if word.decode(name, "replace") != word.decode("cp1252", "replace")]
+        differing = _read_differently(words, name)
         evidence = [word for word in differing if word in spelled]
         if not evidence or 2 * len(evidence) < len(differing):
             continue
-        not_western = [word for word in evidence if word not in in_any_language]
-        if not_western or len(spelled) >= in_one_language:
+        not_western = [word for word in evidence if word not in western.in_any_language]
+        if not_western or len(spelled) >= western.in_one_language:
             # A list of names has several Western languages, so a refusal needs more words than all of them explain.
-            is_likely = len(evidence) > 1 and len(spelled) > len(explained)
+            is_likely = len(evidence) > 1 and len(spelled) > len(western.explained)
             return _Rival((not_western or evidence)[0], is_likely)
     return None
 
@@ -177,9 +201,10 @@ def _find_rival(words: list[bytes]) -> _Rival | None:
 def _spelled(words: list[bytes], encoding: str, language: str) -> set[bytes]:
     """Return the words whose non-ASCII characters all fit the language, and that have no stray capital."""
     letters = re.compile(language, re.IGNORECASE)
-    texts = ((word, word.decode(encoding, "replace")) for word in words)
-    return {
-        word
-        for word, text in texts
-        if letters.sub("", text).isascii() and (text[1:] == text[1:].lower() or text.isupper())
-    }
+    spelled = set()
+    for word in words:
+        text = word.decode(encoding, "replace")
+        has_usual_case = text[1:] == text[1:].lower() or text.isupper()
+        if has_usual_case and letters.sub("", text).isascii():
+            spelled.add(word)
+    return spelled

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from typing import Any
 
 from batchq.core.json import orjson
 from batchq.features.imports.readers.json_rows import TOKEN, Element, Splitter, whole_escapes
@@ -85,7 +86,8 @@ class Objects(Splitter):
     def _follow_structure(self, match: re.Match[bytes]) -> None:
         """Apply a bracket or a comma to the path. Raises Unreadable."""
         token = match[0]
-        if not self._path and (token == b"[" or (token == b"{" and self._key == WHOLE)):
+        can_start_row = token == b"[" or (token == b"{" and self._key == WHOLE)
+        if can_start_row and not self._path:
             # The value is a row, so its bracket is part of the text.
             self._offset = match.start()
             self._depth = 1
@@ -187,19 +189,27 @@ def outline(sample: bytes) -> Objects:
 def find_key(first: Objects) -> str:
     """Return the path of the rows, or WHOLE. Raises InputRefused if the object could be either a wrapper or a row."""
     arrays = [path for path, token in first.arrays.items() if token == b"{"]
-    # An array of lists, or an empty one, is more often an ordinary argument.
-    plain = [path for path, token in first.arrays.items() if token in b"[]" and path in _WRAPPERS]
-    if first.started > 1 or not (candidates := arrays or plain):
+    # An array of lists, or an empty one, is more often an ordinary argument, unless it has a wrapper's name.
+    plain = [path for path, token in first.arrays.items() if token in b"[]"]
+    wrapped = [path for path in plain if path in _WRAPPERS]
+    candidates = arrays or wrapped
+    if first.started > 1 or not candidates:
         return WHOLE
-    [path, *others] = candidates
-    is_alone = all(f"{path}.".startswith(f"{key}.") or _PAGING.fullmatch(key) for key in first.keys)
-    if not others and (is_alone or (arrays and path in _WRAPPERS and "id" not in first.keys)):
-        return path
+    if len(candidates) == 1 and _is_wrapper(first, candidates[0], holds_objects=bool(arrays)):
+        return candidates[0]
     raise InputRefused(
         f"The file is one object with an array at {listed(candidates)}. Use --json-key KEY to import the elements of "
         f"an array, or --json-key {WHOLE} to import the object as one job. "
         "To change the file, keep only the array of rows."
     )
+
+
+def _is_wrapper(first: Objects, path: str, *, holds_objects: bool) -> bool:
+    """Return whether an object only wraps the array at `path`, and is not itself a row."""
+    other_keys = [key for key in first.keys if not f"{path}.".startswith(f"{key}.")]
+    if all(map(_PAGING.fullmatch, other_keys)):
+        return True
+    return holds_objects and path in _WRAPPERS and "id" not in first.keys
 
 
 def check_single_object(text: bytes, warn: Callable[[str], None]) -> None:
@@ -210,16 +220,28 @@ def check_single_object(text: bytes, warn: Callable[[str], None]) -> None:
         return
     values = list(whole.values())
     as_one = f"--json-key {WHOLE} to import the object as one job"
-    if values and all(type(value) is dict and value for value in values):
+    if _are_filled_objects(values):
         shared = set(values[0]).intersection(*values)
         is_numbered = all(re.search(r"\d", key) for key in whole) or all(map(str.isdigit, shared))
-        if 2 * len(shared) <= min(map(len, values)) or (len(values) == 1 and not is_numbered):
+        have_same_keys = 2 * len(shared) > min(map(len, values))
+        if not have_same_keys or (len(values) == 1 and not is_numbered):
             return
         if len(values) > 3 or (is_numbered and len(values) > 1):
             raise InputRefused(
                 "The file is one object that seems to hold a table. Convert it to an array of rows, with "
                 f"""jq '[.[]]' or pandas' to_json(orient="records"), or use {as_one}."""
             )
-    elif len(values) < 2 or not all(type(value) is list and len(value) == len(values[0]) > 1 for value in values):
+    elif not _are_columns(values):
         return
     warn(f"one job is made of the whole file, although it may hold a table. To confirm this, use {as_one}.")
+
+
+def _are_filled_objects(values: list[Any]) -> bool:
+    return set(map(type, values)) == {dict} and all(values)
+
+
+def _are_columns(values: list[Any]) -> bool:
+    """Return whether there are several arrays, which have the same length and more than one element."""
+    if len(values) < 2 or set(map(type, values)) != {list}:
+        return False
+    return all(len(value) == len(values[0]) > 1 for value in values)

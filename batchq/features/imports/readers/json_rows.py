@@ -7,7 +7,7 @@ one can be skipped. ijson would return values or events, but a rejected row is r
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from batchq.core.json import orjson
@@ -40,11 +40,17 @@ def read_json(text: bytes) -> Any:
 
 def _count_keys(value: Any) -> int:
     """Count the keys of all objects in a value, at any depth."""
+    members: Iterable[Any]
     if type(value) is dict:
-        return len(value) + sum(_count_keys(one) for one in value.values() if type(one) is dict or type(one) is list)
-    if type(value) is list:
-        return sum(_count_keys(one) for one in value if type(one) is dict or type(one) is list)
-    return 0
+        count, members = len(value), value.values()
+    elif type(value) is list:
+        count, members = 0, value
+    else:
+        return 0
+    for member in members:
+        if type(member) is dict or type(member) is list:
+            count += _count_keys(member)
+    return count
 
 
 class Shapes:
@@ -84,12 +90,13 @@ class Shapes:
         if self._kind is None and kind in (dict, list):
             self._kind, self._kind_line = kind, line
             return Row(line, value, (text,))
+        return UnreadableRow(line, self._describe_wrong_shape(value), (text,), last)
+
+    def _describe_wrong_shape(self, value: object) -> str:
         expected = "an object or a list" if self._kind is None else _NAMES[self._kind]
         since = f" as in line {self._kind_line}" if self._kind_line else ""
         advice = " (--args passes it as one argument)" if self._kind is None and value is not None else ""
-        return UnreadableRow(
-            line, f"expected {expected}{since}, found {_NAMES.get(kind, 'a number')}{advice}", (text,), last
-        )
+        return f"expected {expected}{since}, found {_NAMES.get(type(value), 'a number')}{advice}"
 
 
 _POSITION = re.compile(r": line (\d+) column (\d+) \(char \d+\)$")

@@ -91,8 +91,12 @@ def _read_schema(metadata: dict[int, Any]) -> tuple[list[set[str]], list[dict[in
 
 def _count_rows(groups: list[dict[int, Any]]) -> int:
     rows: int = sum(group[3] for group in groups)
-    if any(group[3] <= 0 < chunk[3][5] or group[3] < 0 for group in groups for chunk in group[1]):
-        raise ValueError("a row group has values but no rows")
+    for group in groups:
+        for chunk in group[1]:
+            group_rows = group[3]
+            # The chunk's field is its number of values.
+            if group_rows <= 0 < chunk[3][5] or group_rows < 0:
+                raise ValueError("a row group has values but no rows")
     return rows
 
 
