@@ -60,7 +60,9 @@ class Holds:
         elif value.get("sequence") is not None:
             return check_label(value["sequence"], "sequence")
         else:
-            args, kwargs, name = value.get("args") or (), value.get("kwargs") or {}, value.get("job") or terms.job
+            args = value.get("args") or ()
+            kwargs = value.get("kwargs") or {}
+            name = value.get("job") or terms.job
             if not policy.sequence and terms.handlers is not None:
                 policy = terms.handlers.get(str(name)).policy or policy
         return str(Policy(sequence=policy.sequence).fields("", args, kwargs, b"", NO_AMBIENT).get("sequence", ""))

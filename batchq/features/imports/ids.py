@@ -35,8 +35,11 @@ class IdCheck:
             bits = int(self.record.conflicts.get(str(chunk), "0"), 16)
             owners = {n: "was taken by another handler" for n in range(bits.bit_length()) if bits >> n & 1}
         else:
-            known = (n for n, code in enumerate(results.codes) if code is ResultCode.KNOWN)
-            owners = {n: owner for n in known if jobs[n].id not in results.holders and (owner := self._owner(jobs[n]))}
+            owners = {}
+            for n, code in enumerate(results.codes):
+                has_taken_id = code is ResultCode.KNOWN and jobs[n].id not in results.holders
+                if has_taken_id and (owner := self._owner(jobs[n])):
+                    owners[n] = owner
             if owners and not self.is_correction:
                 self.record.conflicts[str(chunk)] = f"{sum(1 << n for n in owners):x}"
                 self.record.save(self.store)

@@ -71,10 +71,12 @@ class Parameters:
         self._handler = handler
         #: Decides whether columns fit as they are. Only `arity` refuses rows, since middleware may add arguments.
         self.matching_arity = self.arity
-        if handler is not None and self.arity and not may_be_renamed and _has_only_context_decorators(handler):
+        may_look_through = self.arity is not None and not may_be_renamed
+        if handler is not None and may_look_through and _has_only_context_decorators(handler):
             self.matching_arity = arity_of(Signature(found), handler.name)
-        self._required = [one.name for one in found if one.kind in _NAMED and one.default is one.empty]
-        self.names = [one.name for one in found if one.kind in _NAMED]
+        named = [one for one in found if one.kind in _NAMED]
+        self._required = [one.name for one in named if one.default is one.empty]
+        self.names = [one.name for one in named]
         self.takes_any_name = self.arity is None or any(one.kind is one.VAR_KEYWORD for one in found)
         #: All that decides which rows fit: each parameter's kind, with "?" if it is optional.
         self.shape = {one.name: one.kind.name + ("" if one.default is one.empty else "?") for one in found}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from batchq.core.json import orjson
@@ -20,6 +21,8 @@ MAX_ROWS = 1000
 MIN_REJECTED = 20
 #: The number of jobs that a dry run shows.
 SHOWN = 3
+
+_ZERO_PADDED = re.compile(r"0\d+")
 
 
 class Sample:
@@ -38,8 +41,9 @@ class Sample:
         except Unreadable as error:
             self.rest = failing(error)
         values = [row.value for row in self.rows if isinstance(row, Row)]
+        objects = [value for value in values if type(value) is dict]
         #: The header, or else the keys of the sample's objects.
-        self.columns = opened.names or list({key: None for value in values if type(value) is dict for key in value})
+        self.columns = opened.names or list(dict.fromkeys(chain.from_iterable(objects)))
         #: The names of the columns of a table without a header.
         self.numbers = [str(number + 1) for number in range(len(values[0]) if values else 0)]
 
@@ -50,7 +54,7 @@ class Sample:
             if isinstance(row, Row):
                 cells = row.value.values() if isinstance(row.value, dict) else row.value
                 for column, cell in zip(self.columns or self.numbers, cells, strict=False):
-                    if type(cell) is str and cell.startswith("0") and len(cell) > 1 and cell.isdecimal():
+                    if type(cell) is str and _ZERO_PADDED.fullmatch(cell):
                         found.setdefault(column, len(cell))
         return found
 
