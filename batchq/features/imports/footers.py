@@ -44,7 +44,7 @@ class LastRejected:
         self._first_line = self._last_line = 0
 
     def add(self, row: Row | UnreadableRow, previous_line: int) -> None:
-        """`previous_line` is the line of the row above, whether that was rejected or not."""
+        """Keep a rejected row. `previous_line` is the line of the row above, whether that was rejected or not."""
         if previous_line != self._last_line:
             self._first_line = row.line
         self._last_line = row.line

@@ -49,5 +49,5 @@ def without_order_keys(build: Build) -> Build:
 
 
 def undecorated_arity(handler: HandlerSpec) -> Arity | None:
-    """0.1.0 checked the arguments against the function behind the handler's decorators."""
+    """Return the arity of the function behind the handler's decorators, against which 0.1.0 checked the arguments."""
     return None if handler.batch else arity_of(signature_of(handler.function), handler.name)

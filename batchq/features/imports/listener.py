@@ -12,7 +12,7 @@ class ImportListener:
     """Receives an import's progress. Messages are not escaped for terminals."""
 
     def begin(self, name: str, size: int | None) -> None:
-        """An input begins. The size of a stream is None."""
+        """Called when an input begins. The size of a stream is None."""
 
     def progress(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
         """Called often, with the bytes read so far. `waits` means that the queue is full."""
@@ -29,7 +29,7 @@ class ImportListener:
         self.say(f"warning: {message}")
 
     def waiting(self, error: Exception, patience_s: float) -> None:
-        """The store is unavailable or full, and will be tried again."""
+        """Called when the store is unavailable or full, and will be tried again."""
 
     def choose_rows(self, problem: str) -> str | None:
         """Ask which rows of a changed file to enqueue. Return "changed", "all", "stop", or None if unattended."""

@@ -41,7 +41,10 @@ class Owner(NamedTuple):
         return bool(self.group or self.metadata)
 
     def can_see(self, other: Owner) -> bool:
-        """A call without an owner, such as an operator's, can see every import."""
+        """Return whether this owner may read or correct another's import.
+
+        A call without an owner, such as an operator's, can see every import.
+        """
         return not self.is_given or self == other
 
     def label_callback(self, start: bytes) -> bytes:

@@ -63,7 +63,7 @@ class Parameters:
     def __init__(
         self, handler: HandlerSpec | None, recorded: dict[str, str] | None = None, *, may_be_renamed: bool = False
     ) -> None:
-        """`recorded` is the `shape` with which the import began.
+        """Read the handler's parameters. `recorded` is the `shape` with which the import began.
 
         With `may_be_renamed`, middleware can replace the arguments, so it may expect the names in the file.
         """

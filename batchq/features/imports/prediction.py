@@ -55,7 +55,7 @@ class Predictor:
         return f"a real run would {action}" if action else ""
 
     def _lacks_spool(self) -> bool:
-        """Opening the store would create it."""
+        """Return whether the store is a spool that does not exist yet. Opening the store would create it."""
         settings = self._producer.settings
         return settings.store_url.startswith("spool:") and not os.path.exists(settings.own_spool)
 

@@ -53,7 +53,10 @@ class _Page(NamedTuple):
 
 
 def read_footer(file: BinaryIO) -> Footer:
-    """Raises ValueError, LookupError, TypeError or RecursionError if the file is damaged."""
+    """Read the metadata at the end of a Parquet file.
+
+    Raises ValueError, LookupError, TypeError or RecursionError if the file is damaged.
+    """
     end = file.seek(-8, os.SEEK_END)
     size = int.from_bytes(file.read(4), "little")
     if file.read(4) != b"PAR1" or size > min(end, MAX_FOOTER):
