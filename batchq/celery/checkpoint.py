@@ -83,7 +83,10 @@ class TaskCheckpoint:
         return self.last_error.get("kind") == LOST and self.knows_starts and not self.has_started
 
     def save(self, token: int, *, now: bool = True, total_of: str | None = None) -> EnqueuedTotal | None:
-        """With `now`, raises Yielded if this worker has lost the job. batchq 0.3.0 reads the first three keys."""
+        """Save the task's checkpoint.
+
+        With `now`, raises Yielded if this worker has lost the job. batchq 0.3.0 reads the first three keys.
+        """
         cursor = {
             "token": 0 if self.retry_due is None else token,
             "due": self.retry_due,

@@ -73,7 +73,7 @@ class Inspection:
         return lambda pools: {"ok": "pong"}
 
     def clock(self, **_: object) -> Reply:
-        """Celery's logical clock advances about once a second."""
+        """Answer Celery's `clock` command with the uptime. Celery's logical clock advances about once a second."""
         return lambda pools: {"clock": self._uptime(pools) + 1}
 
     def conf(self, with_defaults: bool = False, **_: object) -> Reply:
@@ -246,7 +246,10 @@ def _tasks_of(pools: Pools) -> dict[str, dict[str, str]]:
 
 
 def _eta(task: StoredTask) -> str:
-    """A task that waits for a limit has no `eta` of its own."""
+    """Return a task's `eta`, or else the time at which its job is due.
+
+    A task that waits for a limit has no `eta` of its own.
+    """
     due = datetime.fromtimestamp(task.job.since_ms / 1000, UTC).isoformat()
     return str(task.headers.get("eta") or due)
 

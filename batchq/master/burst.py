@@ -127,7 +127,10 @@ class Burst(Sliced):
         yield self._mode != "ready" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed, counts))
 
     def _delayed_jobs(self, queue: str) -> Iterator[Job]:
-        """A `Listing` would read the jobs a second time, without a pause for the master's other tasks."""
+        """Yield the delayed jobs of a queue.
+
+        A `Listing` would read the jobs a second time, without a pause for the master's other tasks.
+        """
         matches = Scan(self._store, [queue], [State.DELAYED]).matches(decode=True, page_size=PAGE)
         return (one.job for one in matches if one.job)
 

@@ -40,7 +40,10 @@ class Caller(NamedTuple):
             self.channel.send(data[:4096])
 
     def has_ended(self) -> bool:
-        """A killed caller closes its files before its children get a new parent, so this may have to wait."""
+        """Return whether the calling process has exited.
+
+        A killed caller closes its files before its children get a new parent, so this may have to wait.
+        """
         try:
             self.channel.send(b"")
         except OSError:

@@ -214,7 +214,7 @@ class Guardian(Task):
         self._selector.register(one, selectors.EVENT_READ, self._ended)
 
     def _ended(self, mask: int) -> None:
-        """The guardian never writes, so a readable socket means that it has exited."""
+        """Prepare to replace the guardian. The guardian never writes, so a readable socket means that it has exited."""
         self._disconnect()
         if monotonic() - self._started_at > MAX_RETRY_S:
             self._pause_s = MIN_RETRY_S

@@ -88,7 +88,7 @@ class Dumps(Task):
         self._asked: dict[int, _Asked] = {}
 
     def request(self, children: Iterable[Child], level: log.Level = "info") -> None:
-        """A repeated request does not extend a worker's time to answer."""
+        """Ask these workers for their stacks. A repeated request does not extend a worker's time to answer."""
         self._check_at = monotonic() + CHECK_S if not self._asked else self._check_at
         for child in children:
             if child.pid not in self._asked:

@@ -86,7 +86,10 @@ class Attempts:
         return outcomes
 
     def _call_handler(self, group: Sequence[Prepared], batch: BatchCall | None) -> list[Outcome]:
-        """An interrupt can be raised only between `_enter` and the end of this method."""
+        """Call the handler of one job or of a batch.
+
+        An interrupt can be raised only between `_enter` and the end of this method.
+        """
         try:
             try:
                 if batch is None:

@@ -72,7 +72,10 @@ class BatchRunner:
         return batch.start(self._builder.deadlines.has_passed)
 
     def _end_jobs(self, batch: BatchCall, started_ns: int, ended_ns: int, cpu_ns: int) -> list[Outcome]:
-        """This is apart from `call_batch`, whose variables are in the error's traceback and so must not refer to it."""
+        """Record the attempts of a batch call, and return the outcome of each job.
+
+        This is apart from `call_batch`, whose variables are in the error's traceback and so must not refer to it.
+        """
         times = started_ns, ended_ns - started_ns, cpu_ns // len(batch.jobs)
         self._recorder.attempts.update({id(job.claim): (job, *times) for job in batch.jobs})
         if len(again := set(batch.to_bisect())) > 1:
@@ -82,7 +85,10 @@ class BatchRunner:
         return list(map(self._outcome, batch.jobs, batch.results()))
 
     def _end_pack_call(self, batch: BatchCall, started_ns: int, ended_ns: int, cpu_ns: int) -> list[Outcome]:
-        """All calls of a pack are one attempt. `PackRunner` reads the results of its rows."""
+        """Add a call's time to its pack's attempt, and return the call's outcome.
+
+        All calls of a pack are one attempt. `PackRunner` reads the results of its rows.
+        """
         [job] = batch.jobs
         _, started_ns, _, earlier_cpu_ns = self._recorder.attempts.get(id(job.claim), (job, started_ns, 0, 0))
         self._recorder.attempts[id(job.claim)] = job, started_ns, ended_ns - started_ns, earlier_cpu_ns + cpu_ns

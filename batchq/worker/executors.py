@@ -55,7 +55,10 @@ class ExecutorCalls:
     def _run_in_default_executor(
         self, func: Callable[..., Any], args: tuple[Any, ...]
     ) -> tuple[Future[Any], asyncio.Future[Any]]:
-        """The loop exposes neither this executor nor its future, so a second future follows the call."""
+        """Run a function in the loop's default executor, and return a future for the call and the loop's own.
+
+        The loop exposes neither this executor nor its future, so a second future follows the call.
+        """
         call: Future[None] = Future()
 
         def run() -> Any:

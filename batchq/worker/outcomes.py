@@ -242,7 +242,10 @@ class OutcomeBuilder:
         return Snoozed(claim, delay_ms, parking.added_to(entry))
 
     def _interrupted(self, job: Prepared, raised: BaseException, cause: BaseException | None) -> Released:
-        """`cause` is the error that has replaced the interrupt, in the handler or in one of its steps."""
+        """Return the outcome of a job that a shutdown has interrupted.
+
+        `cause` is the error that has replaced the interrupt, in the handler or in one of its steps.
+        """
         if not job.spec.batch:
             self._log_failed_cleanup(job.claim, cause or raised)
         text = "interrupted by a shutdown; not counted as an attempt"
@@ -311,7 +314,10 @@ def _warn_of_unfinished_undo(claim: Claim, cancellation: BaseException) -> None:
 
 
 def _dies_of_async_timeout(job: Prepared, outcome: Outcome) -> bool:
-    """At its time limit, an async handler gets CancelledError, which passes its `except Exception` block."""
+    """Return whether an async job dies because it was cancelled at its time limit.
+
+    At its time limit, an async handler gets CancelledError, which passes its `except Exception` block.
+    """
     if job.scratch.cancel_reason is None:
         return False
     if isinstance(outcome, Retried):

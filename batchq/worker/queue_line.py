@@ -29,7 +29,7 @@ class QueueLine:
         return set(compress(self._ranks, self._times.waiting_since))
 
     def waiting_since(self, queue: str) -> float:
-        """A queue that is not in the line comes after all that are."""
+        """Return when a queue joined the line. A queue that is not in the line comes after all that are."""
         return self._times.waiting_since[self._ranks[queue]] or inf
 
     def move_to_back(self, queue: str, now: float) -> None:
@@ -43,7 +43,7 @@ class QueueLine:
         self._times.ignored_until[self._ranks[queue]] = until
 
     def record_check(self, asked: Iterable[str], found: Collection[str], now: float) -> None:
-        """A queue that still has work keeps its place."""
+        """Update the line after a check for work. A queue that still has work keeps its place."""
         waiting = self.waiting()
         for queue in waiting.intersection(asked).difference(found):
             self.remove(queue)

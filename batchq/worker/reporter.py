@@ -92,5 +92,8 @@ class Reporter:
 
 
 def may_be_fatal(outcome: Outcome | None) -> bool:
-    """Only the store knows whether a last attempt was a probe that does not count."""
+    """Return whether an outcome may make its job dead.
+
+    Only the store knows whether a last attempt was a probe that does not count.
+    """
     return isinstance(outcome, Buried) or (isinstance(outcome, Retried) and outcome.is_last)
