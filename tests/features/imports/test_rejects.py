@@ -65,7 +65,7 @@ def test_rejects_file_does_not_overwrite_another_file_or_follow_a_symlink(spool:
 def test_several_files_share_a_total_and_a_rejects_file(spool: ImportFolder) -> None:
     names = [spool.write(f"{n}.csv", f"a\n{n}\n1,2\n") for n in range(3)]
     done = spool.run("import", *names, "--job", "echo", "--rejects", "all.ndjson", "--json").ended(1)
-    *each, total = done.lines
+    *each, total = (line for line in done.lines if line["event"] != "progress")
     assert [(entry["file"], entry["rows"], entry["rejected"]) for entry in each] == [(name, 2, 1) for name in names]
     assert (total["event"], total["enqueued"], total["rejected"], total["rows"]) == ("total", 3, 3, 6)
     kept = [json.loads(line) for line in (spool.folder / "all.ndjson").read_bytes().splitlines()]
