@@ -88,9 +88,10 @@ def test_concurrent_worker_is_replaced_while_its_long_jobs_run_and_stay_cancella
     assert pool.stop() == 0
 
 
-def hold_two_workers_past_max_jobs(rig: Rig, *flags: str):
+def hold_two_workers_past_max_jobs(rig: Rig, *flags: str, slow_s: float = 0.01):
     """Give two workers in turn a long job. The pool has no room for a third. Return the pool and the second's pid."""
-    rig.app(APP + override("batchq.worker.recycle", LOOK_S=0, JITTER=0))
+    threshold = override("batchq.worker.departure", SLOW_S=slow_s)
+    rig.app(APP + override("batchq.worker.recycle", LOOK_S=0, JITTER=0) + threshold)
     pool = rig.start("-c", "4", "--threads", "--max-jobs", "2", *flags, n=1)
     for turn in (1, 2):
         pid = rig.until_started(rig.enqueue("waits", "go"))
@@ -106,6 +107,16 @@ def test_concurrent_worker_claims_beyond_max_jobs_until_it_can_be_replaced(rig: 
     (rig.folder / "go").touch()
     rig.until(lambda: second not in pool.workers(), "the second has gone")
     rig.until_started(rig.enqueue("waits"))
+
+
+@on_spool
+def test_worker_without_a_slow_job_keeps_max_jobs_although_it_has_no_replacement(rig: Rig) -> None:
+    # Under a steady load, a worker that went on claiming would never be empty, and so would never exit.
+    _, second = hold_two_workers_past_max_jobs(rig, slow_s=3600)
+    later = rig.enqueue("waits")
+    let_pass(1.2)
+    (rig.folder / "go").touch()
+    assert rig.until_started(later) != second
 
 
 @on_spool
