@@ -9,7 +9,8 @@ from batchq import Breaker, current_job
 from batchq.admin import snapshot
 from batchq.admin.checks.inspection import Inspection
 from batchq.admin.checks.problems import list_problems, run_checks, shortlist
-from batchq.admin.checks.queues import open_circuits
+from batchq.admin.checks.queues import open_circuits, parked_jobs
+from batchq.admin.checks.schedules import stored_schedules
 from batchq.admin.checks.server import check_server
 from batchq.cli.top.draw import View, screen
 from batchq.core.clock import ManualClock
@@ -260,3 +261,18 @@ def test_workers_page_shows_the_progress_of_a_running_job(app):
 
     with app.testing(raises=True):
         assert "third page" in convert.enqueue().result()
+
+
+def test_counts_that_stop_at_a_limit_say_so(app, jobs, monkeypatch):
+    monkeypatch.setattr("batchq.admin.checks.queues.MAX_PARKED", 2)
+    monkeypatch.setattr("batchq.admin.checks.schedules.MAX_STORED", 2)
+    for name in "abc":
+        app.enqueue("missing")
+        app.save_schedule(app.call("die"), name=name, cron="@yearly", args=["no"])
+        app.run_schedule(name)
+    jobs.run_pending()
+    inspection = Inspection.read(app.store, app.settings)
+    inspection.is_thorough = True
+    [parked], [failing] = parked_jobs(inspection, "default"), stored_schedules(inspection)
+    assert parked.text.startswith("queue default has at least 2 jobs parked")
+    assert failing.text == "2 of the first 2 stored schedules are failing, such as a"
