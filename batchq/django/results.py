@@ -61,7 +61,9 @@ def task_result(task: Any, job: Job, started_ms: int | None = None) -> Any:
 
 
 def _time(ms: int | None) -> datetime | None:
-    return None if ms is None else datetime.fromtimestamp(ms / 1000, UTC if settings.USE_TZ else None)
+    if ms is None:
+        return None
+    return datetime.fromtimestamp(ms / 1000, UTC if settings.USE_TZ else None)
 
 
 def _task_error(entry: dict[str, Any]) -> Any:

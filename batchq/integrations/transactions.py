@@ -38,7 +38,11 @@ def open_transactions(on_commit: Callable[[], object], is_left_open: Callable[[]
 def outcome_of(transactions: Iterable[AppTransaction]) -> bool | None:
     """Return True if all have committed, False if one was rolled back, and None otherwise."""
     outcomes = {one.is_committed for one in transactions}
-    return False if False in outcomes else None if None in outcomes else True
+    if False in outcomes:
+        return False
+    if None in outcomes:
+        return None
+    return True
 
 
 def editors_of(changes: AppTransaction) -> set[object]:
