@@ -43,8 +43,10 @@ class Rules:
         if source.id_header and not headers.get(source.id_header):
             self._warn("id_header", "An event lacks this header, so a repeat may run again. Check the name.")
         event_id = headers.get(source.id_header) or ("" if provider_id is None else str(provider_id))
-        # No signature covers Idempotency-Key.
-        return (event_id or idempotency_key) if source.is_verified else (idempotency_key or event_id)
+        if source.is_verified:
+            # No signature covers Idempotency-Key.
+            return event_id or idempotency_key
+        return idempotency_key or event_id
 
     def kept_headers(self, headers: Mapping[str, str]) -> dict[str, str]:
         """Return the headers that the handler receives."""

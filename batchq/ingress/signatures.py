@@ -108,7 +108,8 @@ def _base64(text: str) -> bytes:
 
 
 def _check_timestamp(text: str, now_s: float) -> None:
-    if not (text.isascii() and text.isdigit() and len(text) < 13) or abs(int(text) - now_s) > TOLERANCE_S:
+    is_well_formed = text.isascii() and text.isdigit() and len(text) < 13
+    if not is_well_formed or abs(int(text) - now_s) > TOLERANCE_S:
         raise BadSignature(f"The timestamp {text!r:.40} is not within {TOLERANCE_S} s of the current time.")
 
 

@@ -7,6 +7,7 @@ import pytest
 from batchq import App
 from batchq.errors import ConfigError
 from batchq.webhooks import register
+from batchq.webhooks.client import _tls_context
 from tests.support.receiver import Receiver
 from tests.webhooks.deliveries import attempt, make_certificate
 
@@ -34,3 +35,11 @@ def test_receiver_needs_both_its_authority_and_a_client_certificate(tmp_path):
 def test_invalid_context_is_refused(context):
     with pytest.raises(ConfigError, match="Invalid ssl_context"):
         register(App("memory:"), ssl_context=context)
+
+
+def test_bundled_authorities_are_trusted_unless_a_variable_names_others(monkeypatch, tmp_path):
+    monkeypatch.setenv("SSL_CERT_FILE", "")
+    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
+    assert _tls_context().get_ca_certs()
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    assert _tls_context().get_ca_certs() == []
