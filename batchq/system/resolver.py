@@ -6,6 +6,7 @@ import socket
 import threading
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from typing import Any
 
 from batchq.core.clock import monotonic
 from batchq.core.forks import PerProcess
@@ -31,7 +32,13 @@ def _addresses(host: str) -> list[str]:
         found = [entry[4] for entry in socket.getaddrinfo(host, None, socket.AF_UNSPEC, socket.SOCK_STREAM)]
     except UnicodeError as error:
         raise OSError(f"invalid host name {host!r:.100} ({error})") from None
-    return [f"{one[0]}%{one[3]}" if len(one) == 4 and one[3] else str(one[0]) for one in found]
+    return [_with_scope(address) for address in found]
+
+
+def _with_scope(address: tuple[Any, ...]) -> str:
+    """Return the host of a socket address, followed by its IPv6 scope id if it has one."""
+    scope_id = address[3] if len(address) == 4 else 0
+    return f"{address[0]}%{scope_id}" if scope_id else str(address[0])
 
 
 def look_up(host: str) -> LookUp:
