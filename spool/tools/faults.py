@@ -267,8 +267,9 @@ def is_json(value: object) -> bool:
 
 def damage(db: sqlite3.Connection, *, quick: bool) -> tuple[list[str], bool]:
     """Return the errors from SQLite's integrity check, and whether rebuilding the indexes would fix them all."""
+    statement = _INTEGRITY["quick" if quick else "integrity"]
     try:
-        found = [line for (line,) in db.execute(_INTEGRITY["quick" if quick else "integrity"]) if line != "ok"]
+        found = [line for (line,) in db.execute(statement) if line != "ok"]
     except sqlite3.DatabaseError as error:
         return [str(error)], False
     return found, all(any(word in line for word in _INDEX_ERRORS) for line in found)
