@@ -195,7 +195,8 @@ class Compensation:
         """Keep the JobCancelled of one task from hiding that another has not finished its compensation."""
         for task in sorted(self.tasks - {asyncio.current_task()}, key=asyncio.Task.get_name):
             is_unfinished = not task.done() or task.cancelled()
-            if is_unfinished and task in self._blocked and task in self._detached and not self._was_reached(task):
+            is_blocked_and_detached = task in self._blocked and task in self._detached
+            if is_unfinished and is_blocked_and_detached and not self._was_reached(task):
                 why = f"{describe_task(task)} did not get JobCancelled, because it was blocked outside a wait."
                 log.event("warning", "task_abandoned", queue=self._job.claim.queue, job=self._job.claim.id, why=why)
             elif is_unfinished and (task in callers or self._was_reached(task)):

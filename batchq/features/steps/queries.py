@@ -54,12 +54,12 @@ def view_steps(store: Store, job: Job) -> StepsView:
         return StepsView(SavedSteps([], []), [])
     now_ms, entries = store.steps(job.queue, job.id)
     journal = Journal(entries)
-    steps = [
-        step._replace(state="completed")
-        if key.kind == "sleep" and step.state == "waiting" and (step.ended_ms or 0) <= now_ms
-        else step
-        for key, step in journal.steps.items()
-    ]
+    steps = []
+    for key, step in journal.steps.items():
+        is_sleeping = key.kind == "sleep" and step.state == "waiting"
+        if is_sleeping and (step.ended_ms or 0) <= now_ms:
+            step = step._replace(state="completed")
+        steps.append(step)
     saved = SavedSteps(steps, journal.signals(), bool(journal.damaged))
     is_cancelled = journal.is_cancelled or journal.cancellation is not None
     return StepsView(saved, _calls(steps, journal.children), is_cancelled)
@@ -67,7 +67,8 @@ def view_steps(store: Store, job: Job) -> StepsView:
 
 def _calls(steps: list[SavedStep], child_ends: dict[str, Signal]) -> list[SavedCall]:
     """Join each wait for a child to the step that has returned the name of its signal."""
-    waits = {orjson.dumps(one.key.name): one for one in steps if one.key.kind == "wait" and child_of(one.key.name)}
+    all_waits = (one for one in steps if one.key.kind == "wait")
+    waits = {orjson.dumps(one.key.name): one for one in all_waits if child_of(one.key.name)}
     calls, joined = [], set()
     for position, step in enumerate(steps, 1):
         if step.key.kind == "step" and (wait := waits.pop(step.data, None)):
@@ -81,8 +82,11 @@ def _calls(steps: list[SavedStep], child_ends: dict[str, Signal]) -> list[SavedC
 
 def renamed_wait_hint(job: Job, steps: list[SavedStep]) -> str:
     """Return the advice for a job that waits for another signal than it was sent, or "" if it waits for none."""
-    names = [name for name in job.waits_for or () if not child_of(name)]
-    labels = [one.label for one in steps if one.key.kind == "wait" and one.state == "waiting" and one.key.name in names]
+    signals = job.waits_for or ()
+    names = [name for name in signals if not child_of(name)]
+    waiting = [one for one in steps if one.state == "waiting"]
+    waits = [one for one in waiting if one.key.kind == "wait"]
+    labels = [one.label for one in waits if one.key.name in names]
     if not labels:
         return ""
     label = mask_text(labels[0]) if len(labels) == 1 else "OLD_NAME"
@@ -106,8 +110,10 @@ def restart_entry(store: Store, job: Job, from_step: str) -> bytes:
     steps = saved_steps(store, job).steps
     if job.state is State.DELAYED:
         for step in steps:
+            if step.label != from_step or step.key.kind == "step":
+                continue
             # This frees a job from a sleep or a wait, and keeps what its other tasks have done since.
-            if step.label == from_step and step.key.kind != "step" and (step.state == "waiting" or step is steps[-1]):
+            if step.state == "waiting" or step is steps[-1]:
                 return pack_entry("restart", step="", only=[*step.key])
     labels = [step.key.label for step in steps]
     if from_step not in labels:
