@@ -9,6 +9,7 @@ import pytest
 
 from batchq import App, ConfigError, ResultCode, ScheduleError, StoreFull, StoreUnavailable
 from batchq.core.schedule import DELETE_MS, DIRECTORY, MISSING, ScheduleChange
+from batchq.features.metrics import store_metrics
 from batchq.features.schedules import queries, stored
 from batchq.features.schedules.scheduler import delete_abandoned, offer_due_tick
 from batchq.features.schedules.tasks import StoredSchedules
@@ -287,3 +288,10 @@ def test_schedules_restart_after_the_clock_has_jumped_ahead_and_back(store, cloc
     if is_new_master:
         task = StoredSchedules(Access(store, [Q], lambda: 0))
     assert [run_after(ms) for ms in (-365 * DAY_MS, 60_000, 60_000)] == [3, 7, 11]
+
+
+def test_a_due_schedule_counts_as_backlog(store, clock):
+    save(store)
+    assert f'batchq_queue_backlog{{queue="{Q}"}} 0.0' in store_metrics(store, [Q])
+    clock.advance(60_000)
+    assert f'batchq_queue_backlog{{queue="{Q}"}} 1.0' in store_metrics(store, [Q])

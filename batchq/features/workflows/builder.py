@@ -60,7 +60,9 @@ class Step(_AnyArgument, Generic[R_co]):  # type: ignore[misc]
 
     def after(self, *steps: Step[Any] | Iterable[Step[Any]]) -> Self:
         """Run after these steps, without receiving their results."""
-        others = [one for item in steps for one in (item if isinstance(item, Iterable) else [item])]
+        others: list[Step[Any]] = []
+        for item in steps:
+            others.extend(item if isinstance(item, Iterable) else [item])
         self._builder._open_steps()[self.index].after.extend([self._builder._index_of(one) for one in others])
         return self
 

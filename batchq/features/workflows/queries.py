@@ -146,7 +146,9 @@ def read_graph(store: Store, stats: WorkflowStats, state: str | None = None, sta
         record = WorkflowRecord(store, stats.queue, stats.id, consistent=False)
         page = range(first, min(first + MAX_JOBS, stats.total))
         record.load([STATUS], page)
-        chosen = [index for index in page if record.version and state in (None, record.status(index).state)]
+        chosen = []
+        if record.version:
+            chosen = [index for index in page if state in (None, record.status(index).state)]
         record.load([NODE, ADDED_BY], chosen)
         if not record.version:
             return
@@ -165,7 +167,9 @@ def blocked_after_running(store: Store, stats: WorkflowStats, steps: Sequence[St
         return set()
     record = WorkflowRecord(store, stats.queue, stats.id, consistent=False)
     record.load([STATUS], blocked)
-    return {index for index in blocked if record.version and record.status(index).has_run}
+    if not record.version:
+        return set()
+    return {index for index in blocked if record.status(index).has_run}
 
 
 def sample_steps(store: Store, stats: WorkflowStats) -> list[Job]:

@@ -2,8 +2,10 @@
 
 import pytest
 
-from batchq import ResultGone, WorkflowFailed
+from batchq import App, ResultGone, WorkflowFailed
+from batchq.features.metrics import store_metrics
 from batchq.features.workflows.driver import AUDIT_MS
+from batchq.features.workflows.queries import blocked_after_running, find_workflow, list_steps
 from batchq.job import Completed
 from tests.support.harness import enqueued, states
 
@@ -177,3 +179,25 @@ def test_audit_finds_a_job_that_ended_without_a_workflow_event(app, jobs):
     assert [(step.index, step.reason) for step in flow.steps("failed")] == [(0, "missing")]
     assert flow.resume() == 1
     assert last.result(5) == [1, 2]
+
+
+def test_step_that_its_added_steps_block_has_run_unless_the_workflow_is_gone(app, jobs):
+    app.broken.append("bad")
+    with app.workflow() as flow:
+        spread = flow.add("spread", ["bad"])
+        flow.add("collect", spread)
+    jobs.run_pending()
+    stats = find_workflow(app.store, flow.id)
+    steps = list(list_steps(app.store, stats))
+    assert [step.state for step in steps] == ["blocked", "blocked", "failed"]
+    assert blocked_after_running(app.store, stats, steps) == {spread.index}
+    assert blocked_after_running(App("memory:").store, stats, steps) == set()
+
+
+def test_workflow_that_only_a_master_can_advance_counts_as_backlog(app, jobs):
+    with app.workflow() as flow:
+        first = flow.add("echo", 1)
+        flow.add("collect", first)
+    app.store.cancel("first", [first.id])
+    assert app.store.stats("first").counts["pending"] == 0
+    assert 'batchq_queue_backlog{queue="first"} 1' in store_metrics(app.store, ["first"])
