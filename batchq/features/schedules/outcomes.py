@@ -99,9 +99,10 @@ def record_attempt(store: Store, outcome: Outcome, code: ResultCode, duration_ms
     if (run := scheduled_run(claim.row)) is None:
         return
     is_stored = "stored" in orjson.loads(claim.row)
+    is_parked = isinstance(outcome, Snoozed) and outcome.error and code is ResultCode.OK
     # No deployment checks a stored schedule's handler, so a run that waits for newer code counts as a failure.
-    is_parked = is_stored and isinstance(outcome, Snoozed) and outcome.error and code is ResultCode.OK
-    if name := "retried" if is_parked else _name_of(outcome, code):
+    name = "retried" if is_stored and is_parked else _name_of(outcome, code)
+    if name:
         schedule, tick_ms = run
         duration = None if duration_ms is None else round(duration_ms)
         with _logging_failure(claim.queue):
