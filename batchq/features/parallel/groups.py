@@ -71,7 +71,10 @@ class Groups:
         slots, jobs = JOBS_PER_SLOT * self.workers, []
         # The last items are spread over all workers.
         size = min(max(1, self.window // slots), ceil((len(self._taken_back) + len(self.unsent)) / self.workers))
-        while size and len(self._sent) < slots and (source := self._taken_back or self.unsent):
+        while size and len(self._sent) < slots:
+            source = self._taken_back or self.unsent
+            if not source:
+                break
             items = source[:size]
             del source[: len(items)]
             self._n_groups += 1
@@ -89,8 +92,9 @@ class Groups:
         # Deaths are read first, so that the journals of dead jobs are complete.
         dead = self._remove_dead_jobs() if is_due and self._sent else {}
         outcomes: list[Outcome] = []
-        for job_id in [one for one in self._sent if is_due or one in notified]:
-            outcomes += self._collect_group(job_id, dead.get(job_id))
+        for job_id in list(self._sent):
+            if is_due or job_id in notified:
+                outcomes += self._collect_group(job_id, dead.get(job_id))
         self._schedule_poll(has_polled=is_due, has_failures=bool(dead or notified & self._sent.keys()))
         now = monotonic()
         self._recent = self._recent * exp((self._counted_at - now) / AHEAD_S) + len(outcomes)
