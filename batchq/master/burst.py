@@ -164,6 +164,11 @@ class Burst(Sliced):
         if len(unknown) + suspended != count:
             # Jobs moved since they were counted.
             return True
+        self._log_jobs_left(queue, suspended, unknown)
+        return False
+
+    def _log_jobs_left(self, queue: str, suspended: int, unknown: list[str]) -> None:
+        """Log the delayed jobs that stay in the queue. `unknown` has the handler of each job that cannot run here."""
         if suspended and self._logged.allows(("suspended", queue)):
             why = "These jobs are due later or wait for a signal. They stay in the queue."
             log.event("info", "burst_suspended", queue=queue, jobs=suspended, why=why)
@@ -171,7 +176,6 @@ class Burst(Sliced):
             why = "This app has no handler for these jobs, or one that does not fit them. They stay in the queue."
             handlers = ",".join(sorted(set(unknown))[:10])
             log.event("warning", "burst_skipped", queue=queue, jobs=len(unknown), handlers=handlers, why=why)
-        return False
 
     def _cannot_run(self, job: Job) -> bool:
         """Whether a delayed job needs other code, and will not die soon for the lack of it."""

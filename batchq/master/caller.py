@@ -102,7 +102,8 @@ class CallerLink(Task):
         for other in self._access.attempt(self._access.store.masters) or ():
             shared = sorted(self._caller.exclusive_queues.keys() & set(other.get("queues", ())))
             # A pool without workers may be about to give way to this one.
-            if shared and (other.get("workers") or not self._check_at) and self._is_foreign(other):
+            may_give_way = not other.get("workers") and self._check_at
+            if shared and not may_give_way and self._is_foreign(other):
                 why = (
                     f"Another pool (pid {other['pid']} on {other['host']}) serves the queue {shared[0]}, and would run "
                     f"{self._caller.exclusive_queues[shared[0]]} with its own code or not at all. Pass isolated=True "

@@ -86,6 +86,10 @@ class Child:
         """Return the handler calls that are in progress."""
         return [run for _, run in self.slot.in_progress()]
 
+    def intact_runs(self) -> list[HandlerCall]:
+        """Return the calls in progress, except those whose record the worker is still writing."""
+        return [run for run in self.runs() if not run.torn]
+
     def timed_out_runs(self) -> tuple[HandlerCall, ...]:
         """Return the interrupted calls that are still in progress, and past their time limit.
 
@@ -97,7 +101,8 @@ class Child:
 
     def last_runs(self) -> tuple[HandlerCall, ...]:
         """Return the latest run of each concurrency slot, even if its handler has returned."""
-        return tuple(run for entry in self.slot.entries() or [self.slot] if (run := entry.run()) is not None)
+        entries = self.slot.entries() or [self.slot]
+        return tuple(run for entry in entries if (run := entry.run()) is not None)
 
     def wake(self) -> None:
         """Make the worker read its scoreboard slot, without disturbing a handler."""

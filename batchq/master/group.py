@@ -95,7 +95,8 @@ class Group:
 
     def _unreplaced(self) -> list[Child]:
         """Only the `want` oldest recycling workers may finish long jobs beside a replacement. Return the others."""
-        return [child for child in self if child.is_recycling and not child.is_old][self.want :]
+        recycling = [child for child in self if child.is_recycling]
+        return [child for child in recycling if not child.is_old][self.want :]
 
     def mark_needed_workers(self) -> None:
         """Tell the recycling workers whether the group would be too small without them."""
@@ -110,7 +111,9 @@ class Group:
     def generations(self) -> tuple[list[Child], list[Child]]:
         """Return the new and the old workers that are not leaving."""
         staying = [child for child in self if not child.is_leaving]
-        return [child for child in staying if not child.is_old], [child for child in staying if child.is_old]
+        new = [child for child in staying if not child.is_old]
+        old = [child for child in staying if child.is_old]
+        return new, old
 
     def queue_order(self, index: int) -> OrderMemory:
         """Return the memory for the `QueueOrder` of the worker with this index."""
@@ -133,14 +136,16 @@ class Group:
         up = sum(child.is_up for child in new)
         surplus = 0 if keeps_old else max(0, up + len(old) - self.want)
         has_no_room = fork_failed or is_full
-        if old and has_no_room and up == len(new) and not any(child.is_old and child.is_leaving for child in self):
+        needs_room = bool(old) and has_no_room and up == len(new)
+        if needs_room and not any(child.is_old and child.is_leaving for child in self):
             # One old worker has to exit before its replacement can be forked.
             surplus = max(surplus, 1)
         for child in old[:surplus]:
             child.retire()
         # Workers that are recycled often may never all be up at once.
         booted = up + self._recycled
-        return len(old) <= surplus and (booted >= self.want or (fork_failed and up > 0))
+        has_enough_new = booted >= self.want or (fork_failed and up > 0)
+        return len(old) <= surplus and has_enough_new
 
     # -- exits and failed boots
 

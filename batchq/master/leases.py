@@ -68,7 +68,7 @@ class Renewals(Task):
             self.renew_all()
         elif now >= self._poll_at and (self._busy() or self._unwatched()):
             self._poll_at = now + POLL_S
-            running = {run.queue for child in self._busy() for run in child.runs() if not run.torn}
+            running = {run.queue for child in self._busy() for run in child.intact_runs()}
             self._renew(sorted(running.union(self._unwatched())))
 
     def renew_if_due(self) -> None:
@@ -90,9 +90,13 @@ class Renewals(Task):
         finally:
             self._is_renewing = False
 
+    def _renewable(self) -> dict[str, Child]:
+        """Return the workers by id. A suspended one is left out, so it is reaped when its lease expires."""
+        registered = (child for child in self._pool if child.slot.worker)
+        return {child.slot.worker: child for child in registered if not is_stopped(child.pid)}
+
     def _renew_in_chunks(self, queues: Collection[str], extra_ms: int) -> None:
-        # A suspended worker is not renewed, so it is reaped when its lease expires.
-        children = {child.slot.worker: child for child in self._pool if child.slot.worker and not is_stopped(child.pid)}
+        children = self._renewable()
         renew = partial(self._renew_together, children, self._lease_ms + extra_ms)
         available = [queue for queue in queues if self._access.is_available(queue)]
         healthy = [queue for queue in available if queue not in self._failed]

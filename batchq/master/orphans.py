@@ -51,7 +51,8 @@ def kill_leftovers(board: Scoreboard, me: Owner, path: str) -> list[Leftover]:
     if owner is None:
         return []
     is_same_boot = owner.boot == me.boot
-    if is_same_boot and owner.pid != me.pid and owner.birth and start_time_of(owner.pid) == owner.birth:
+    may_be_running = is_same_boot and owner.pid != me.pid and owner.birth
+    if may_be_running and start_time_of(owner.pid) == owner.birth:
         raise ConfigError(
             f"pid_file: the scoreboard {path} belongs to a running master (pid {owner.pid}), though its pid file is "
             "gone; stop that master, or use another file"
@@ -59,7 +60,8 @@ def kill_leftovers(board: Scoreboard, me: Owner, path: str) -> list[Leftover]:
     slots = [board.slot(number) for number in range(board.slots)]
     if is_same_boot:
         _kill_all(_workers(board), owner)
-    return [Leftover(slot.worker, tuple(run for _, run in slot.in_progress())) for slot in slots if slot.worker]
+    used = (slot for slot in slots if slot.worker)
+    return [Leftover(slot.worker, tuple(run for _, run in slot.in_progress())) for slot in used]
 
 
 def kill_orphans(board: Scoreboard, pid: int, birth: int) -> None:
@@ -75,8 +77,8 @@ def kill_orphans(board: Scoreboard, pid: int, birth: int) -> None:
 
 def _workers(board: Scoreboard) -> list[tuple[int, int]]:
     """Return the pid and start time of each worker."""
-    slots = (board.slot(number) for number in range(board.slots))
-    return [process for process in (slot.process for slot in slots) if process[0]]
+    processes = (board.slot(number).process for number in range(board.slots))
+    return [(pid, birth) for pid, birth in processes if pid]
 
 
 def _kill_all(workers: list[tuple[int, int]], owner: Owner) -> None:
@@ -162,8 +164,10 @@ class Guardian(Task):
         return self._socket.fileno() if self._socket is not None else None
 
     def run(self) -> None:
+        if self._socket is not None and not self._is_old:
+            return
         # When PID 1 of a container exits, all other processes are killed.
-        if (self._socket is not None and not self._is_old) or self._owner.pid == 1 or monotonic() < self._try_at:
+        if self._owner.pid == 1 or monotonic() < self._try_at:
             return
         try:
             made = self._start()

@@ -54,7 +54,8 @@ class SharedMetrics:
         self._is_sharing = False
         began = monotonic()
         families = yield from read_metrics(self._store, lists=lists)
-        if len(lists.masters or ()) > FEW_POOLS and not lists.unread and _has_every_queue(families):
+        has_many_pools = len(lists.masters or ()) > FEW_POOLS
+        if has_many_pools and not lists.unread and _has_every_queue(families):
             with suppress(StoreError):
                 self._share(families, monotonic() - began)
         return families

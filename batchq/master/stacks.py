@@ -115,7 +115,8 @@ class Dumps(Task):
         """Log the stacks if they are complete. Returns False while the master should keep waiting."""
         before, asked.size = asked.size, os.fstat(child.stacks_fd).st_size
         is_complete = asked.size and os.pread(child.stacks_fd, 1, asked.size - 1) == _END
-        if is_complete or (asked.size and asked.size == before and waited_s >= STUCK_S):
+        has_stalled = asked.size and asked.size == before and waited_s >= STUCK_S
+        if is_complete or has_stalled:
             _log_stacks(child, asked.level)
             return True
         if waited_s < STUCK_S:
