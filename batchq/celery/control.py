@@ -144,7 +144,9 @@ class Commands(Inspection):
         for task in tasks:
             # The worker cannot record the state if it has to be killed.
             self._celery.backend.mark_as_revoked(task.id, "terminated")
-        signals = {task.job.id: name for task in tasks if name not in _EXIT_SIGNALS and self._is_signalled(task)}
+        signals = {}
+        if name not in _EXIT_SIGNALS:
+            signals = {task.job.id: name for task in tasks if self._is_signalled(task)}
         if signals:
             revocations.add(self._app, signals=signals)
         for queue, job_ids in _by_queue(task for task in tasks if task.job.id not in signals):

@@ -157,9 +157,18 @@ class Lists:
     def backlogs(self, queues: Collection[str]) -> dict[str, Backlog]:
         """Return the queues that have messages, in one round trip."""
         lists = {queue: self.keys(queue) for queue in queues}
-        names = list(
-            {name for each in lists.values() for one in each for name in (one.messages, one.held, one.invalid)}
-        )
+        all_keys = (one for each in lists.values() for one in each)
+        names = list({name for one in all_keys for name in (one.messages, one.held, one.invalid)})
+        sizes = self._sizes(names)
+        found = {}
+        for queue, each in lists.items():
+            waiting = {one: count for one in each if (count := sizes[one.messages] + sizes[one.held])}
+            if waiting or sizes[each[0].invalid]:
+                found[queue] = Backlog(sum(waiting.values()), sizes[each[0].invalid], list(waiting))
+        return found
+
+    def _sizes(self, names: list[str]) -> dict[str, int]:
+        """Return the length of each list, in one round trip."""
         pipeline = self._redis.pipeline(transaction=False)
         for name in names:
             pipeline.llen(name)
@@ -169,12 +178,7 @@ class Lists:
             if isinstance(reply, Exception) and "WRONGTYPE" not in str(reply):
                 raise reply
             sizes[name] = reply if isinstance(reply, int) else 0
-        found = {}
-        for queue, each in lists.items():
-            waiting = {one: count for one in each if (count := sizes[one.messages] + sizes[one.held])}
-            if waiting or sizes[each[0].invalid]:
-                found[queue] = Backlog(sum(waiting.values()), sizes[each[0].invalid], list(waiting))
-        return found
+        return sizes
 
     def has_exchange(self, name: str) -> bool:
         """Return whether a queue is bound to this exchange. Celery names an automatic queue's exchange after it."""

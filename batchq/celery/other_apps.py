@@ -13,7 +13,8 @@ from batchq.celery.transport import Transport
 
 def other_app_warnings(celery: Celery, queues: tuple[str, ...]) -> list[str]:
     """Return a sentence for each such app. `queues` are those that the pool serves by default."""
-    names = (app.main or "without a name" for app in list(_get_active_apps()) if _is_bypassing(app, celery, queues))
+    bypassing = (app for app in list(_get_active_apps()) if _is_bypassing(app, celery, queues))
+    names = (app.main or "without a name" for app in bypassing)
     return [
         f"The Celery app {name} does not use the batchq transport, so the pool does not run the tasks that it sends. "
         f'Set its broker_transport too, or turn on "{FORWARD_OPTION}" if it has the same Redis broker and queues.'
