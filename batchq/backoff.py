@@ -104,7 +104,8 @@ def _checked(value: Duration, name: str) -> int:
     if isinstance(value, str):
         return milliseconds(value, f"backoff {name}")
     seconds = value.total_seconds() if isinstance(value, timedelta) else plain_scalar(value)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds) or seconds < 0:
+    is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
+    if not is_number or not math.isfinite(seconds) or seconds < 0:
         raise ConfigError(f"backoff: {name} must be a finite number of seconds >= 0, found {value!r}")
     return milliseconds(value, f"backoff {name}")
 

@@ -96,7 +96,8 @@ class Diagnosis:
         """Return the causes as sentences. If there is no other, `with_normal` adds that jobs run or are ready."""
         explanations = self._explanations()
         unusual = [explanation for explanation in explanations if explanation.cause not in _NORMAL]
-        return " ".join(explanation.text for explanation in (unusual or (explanations if with_normal else [])))
+        shown = explanations if with_normal and not unusual else unusual
+        return " ".join(explanation.text for explanation in shown)
 
     def _explanations(self) -> list[Explanation]:
         """Return one explanation for each cause. An error only shortens the list, so that it cannot hide a timeout."""
@@ -155,5 +156,7 @@ def sample_queue(store: Store, queue: str, batch_ids: Collection[str] | None = N
     ids: list[str] = []
     for state in states:
         outlines, _ = monitor.outlines(queue, state, "", MAX_JOBS)
-        ids += [one.id for one in outlines if batch_ids is None or one.batch in batch_ids][: SAMPLE_SIZE // len(states)]
+        if batch_ids is not None:
+            outlines = [one for one in outlines if one.batch in batch_ids]
+        ids += [one.id for one in outlines[: SAMPLE_SIZE // len(states)]]
     return monitor.read(queue, ids) if ids else []

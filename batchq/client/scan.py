@@ -218,7 +218,8 @@ class Scan:
         return ScanPage(self._decode((exact + partial)[skip : skip + size]), following, examined, len(self.unexamined))
 
     def _with_small_jobs(self, found: list[Match]) -> list[Match]:
-        small = [one.outline for one in found if one.job is None and one.outline.size <= LARGE_BYTES]
+        undecoded = [one.outline for one in found if one.job is None]
+        small = [outline for outline in undecoded if outline.size <= LARGE_BYTES]
         decoded = {one.outline: one for one in self._decode(small)}
         return [decoded.get(one.outline, one) for one in found]
 
@@ -232,7 +233,9 @@ class Scan:
     def _walk(self, start: _Position, step: int) -> Iterator[tuple[_Position, Outline]]:
         """Yield every job from `start` on, with its position."""
         for state in dropwhile(lambda one: one != start.state, self.states):
-            later = [name for name in self.queues if state != start.state or name >= start.queue]
+            later = self.queues
+            if state == start.state:
+                later = [name for name in self.queues if name >= start.queue]
             for queue in [""] if state is State.DEAD else later:
                 _, _, skip, cursor = start if (state, queue) == start[:2] else _Position()
                 jobs = self._walk_list(queue, state, cursor, step) if queue else self._walk_dead(cursor, step)

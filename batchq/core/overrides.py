@@ -40,7 +40,9 @@ class Override:
 
     def apply(self, limit: int, rate: int, period_ms: int) -> tuple[int, int, int]:
         """Take the code's values, and return those that are in force."""
-        return self.limit or limit, self.rate or rate, self.period_ms if self.rate else period_ms
+        if self.rate:
+            rate, period_ms = self.rate, self.period_ms
+        return self.limit or limit, rate, period_ms
 
     @property
     def text(self) -> str:
@@ -61,8 +63,12 @@ class Override:
 
 def describe_limits(limit: int, rate: int, period_ms: int) -> str:
     """Return a text such as "limit 5, rate 100/1s"."""
-    parts = (limit and f"limit {limit}", rate and f"rate {rate}/{span(period_ms)}")
-    return ", ".join(part for part in parts if part) or "no limit"
+    parts = []
+    if limit:
+        parts.append(f"limit {limit}")
+    if rate:
+        parts.append(f"rate {rate}/{span(period_ms)}")
+    return ", ".join(parts) or "no limit"
 
 
 def format_record(override: Override, tags: list[str]) -> str:

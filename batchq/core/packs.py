@@ -49,7 +49,8 @@ class PackContent(NamedTuple):
                 values[index] = value
             has_rows = type(values) is list and {dict, list}.issuperset(map(type, values))
             has_lines = len(lines) == len(values) and set(map(type, lines)) == {int}
-            if has_rows and has_lines and (max_attempts is None or (type(max_attempts) is int and max_attempts > 0)):
+            has_valid_attempts = max_attempts is None or (type(max_attempts) is int and max_attempts > 0)
+            if has_rows and has_lines and has_valid_attempts:
                 corrected = frozenset(index for index, _ in edit["rows"]) or None
                 return cls(values, lines, max_attempts, int(cursor or edit["completed"], 16), corrected)
         raise ValueError('field "pack" is damaged')

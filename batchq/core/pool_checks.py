@@ -91,7 +91,8 @@ def _unfit_handler(registry: Registry, group: Settings) -> HandlerSpec | None:
     if group.concurrency == 1:
         return None
     for spec in _served_handlers(registry, group):
-        if spec.batch or not (group.threads or spec.wraps_async or spec.threads):
+        can_run_concurrently = group.threads or spec.wraps_async or spec.threads
+        if spec.batch or not can_run_concurrently:
             return spec
     return None
 

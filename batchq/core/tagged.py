@@ -121,7 +121,8 @@ def describe(value: Any) -> str:
 def blob_names(tagged: Any) -> set[str]:
     tags: list[Tag] = []
     _map_tags(tagged, tags.append)
-    return {str(name) for tag in tags if "blob" in tag for name in (tag["blob"], *tag.get("inner", ()))}
+    with_blob = [tag for tag in tags if "blob" in tag]
+    return {str(name) for tag in with_blob for name in (tag["blob"], *tag.get("inner", ()))}
 
 
 def _replace(value: Any, found: list[tuple[Tag, Any]], path: str, depth: int) -> Any:
