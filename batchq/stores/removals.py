@@ -107,12 +107,16 @@ def save(store: Store, queue: str, removals: Sequence[Removal], *, has_more: boo
         store.monitor().add_removals(queue, chunks, gap_ms=now_ms if has_more else None)
 
 
+def _reported_level(handler: str, report: _Report) -> str:
+    return next((level for level in _LEVELS if handler in report.get(level, ())), "minimal")
+
+
 def _level(store: Store, handler: str, reports: Sequence[_Report]) -> str:
     """Return a handler's strictest `history`, among this process and the pools.
 
     A pool's level may come from its command line, so the result is "full" only if the pools say so.
     """
-    reported = [next((one for one in _LEVELS if handler in report.get(one, ())), "minimal") for report in reports]
+    reported = [_reported_level(handler, report) for report in reports]
     return min(store.history_level(handler), *(reported or ["minimal"]), key=_LEVELS.index)
 
 
@@ -128,7 +132,9 @@ class _Removals:
         with suppress(StoreCorrupt, InternalError):
             for chunk in chunked(first, len):
                 self._outlines |= {one.id: one for one in monitor.outlines_of(queue, state, chunk)}
-            full = [one for one in self._outlines.values() if with_arguments and store.history_level(one.job) == "full"]
+            if not with_arguments:
+                return
+            full = [one for one in self._outlines.values() if store.history_level(one.job) == "full"]
             for small in chunked((one for one in full if one.size <= MAX_READ_BYTES), lambda one: one.size):
                 self._jobs |= {job.id: job for job in monitor.read(queue, [one.id for one in small])}
 
@@ -148,8 +154,8 @@ class _Removals:
         """Return the levels of the pools that serve the queue. In a cluster, they may be on a node that is down."""
         if any(self._store.history_level(one.job) != "off" for one in jobs):
             with suppress(StoreError, InternalError):
-                pools = self._store.masters()
-                return [pool.get("history") or {} for pool in pools if self._queue in pool.get("queues", ())]
+                serving = [pool for pool in self._store.masters() if self._queue in pool.get("queues", ())]
+                return [pool.get("history") or {} for pool in serving]
         return []
 
     def _removal(self, one: Outline, outcome: str, details: dict[str, Any]) -> Removal:

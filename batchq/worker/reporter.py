@@ -78,7 +78,8 @@ class Reporter:
 
     def _record_expiry(self, store: Store, outcomes: Sequence[Outcome], codes: Sequence[ResultCode]) -> None:
         claims, expired = [outcome.claim for outcome in outcomes], self._expired
-        ids = [one.id for one, code in zip(claims, codes, strict=True) if one in expired and code is ResultCode.OK]
+        accepted = [claim for claim, code in zip(claims, codes, strict=True) if code is ResultCode.OK]
+        ids = [claim.id for claim in accepted if claim in expired]
         expired.difference_update(claims)
         if ids:
             removals.record_expiry(store, claims[0].queue, ids)

@@ -54,7 +54,8 @@ def acknowledge(
         outcome = reported[position]
         if job is None:
             codes[position] = ResultCode.SETTLED if again else ResultCode.STALE
-            tx.counters["fenced"] += not again
+            if not again:
+                tx.counters["fenced"] += 1
         elif isinstance(outcome, Completed):
             # A job that completes despite a cancellation request counts as completed.
             if has_permits:
@@ -112,7 +113,8 @@ def admit(
 ) -> list[ResultCode]:
     """Decide whether claimed jobs may start. A job that may not uses no permit. See `Store.admit`."""
     jobs = _verify(damage.held_jobs(tx, worker), [admission.claim for admission in admissions])
-    codes = [ResultCode.OK if job else ResultCode.SETTLED if again else ResultCode.STALE for job in jobs]
+    not_held = ResultCode.SETTLED if again else ResultCode.STALE
+    codes = [ResultCode.OK if job else not_held for job in jobs]
     if not any(jobs):
         return codes
     refused: dict[int, tuple[JobRecord, Parked | Superseded]] = {}

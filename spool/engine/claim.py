@@ -48,7 +48,8 @@ def probe(database: Database, queue: str, worker: str, held: int) -> Claims | No
     """Without the write lock, return the result of a claim that would find nothing. Otherwise return None."""
     for lease_end, really_held, calls, pending, paused, due_ms in database.query(_PROBE, (queue, worker)):
         has_jobs = pending or (due_ms is not None and due_ms <= database.clock.now_us() // 1000)
-        if lease_end and really_held == held and (paused or not has_jobs):
+        finds_nothing = paused or not has_jobs
+        if lease_end and really_held == held and finds_nothing:
             return Claims(ResultCode.PAUSED if paused else ResultCode.OK, (), bool(calls))
     return None
 

@@ -51,7 +51,8 @@ def expired_streams(database: Database, queue: str, cursor: str, retention: Rete
     """
     rows = database.query(_SCAN, (queue, cursor, _SCAN_LIMIT))
     cutoff_ms = database.clock.now_us() // 1000 - retention.idempotency_ttl_ms
-    return [stream for stream, at in rows if at <= cutoff_ms], rows[-1][0] if len(rows) == _SCAN_LIMIT else ""
+    next_cursor = rows[-1][0] if len(rows) == _SCAN_LIMIT else ""
+    return [stream for stream, at in rows if at <= cutoff_ms], next_cursor
 
 
 def delete_streams(tx: QueueTransaction, streams: list[str], retention: RetentionPeriods) -> None:

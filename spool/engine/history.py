@@ -70,7 +70,8 @@ def trim(db: sqlite3.Connection, queue: str, cutoff_ms: int, max_bytes: int) -> 
     steps = 0
     for stream, _ in db.execute(STREAMS, (queue,)).fetchall():
         count = _delete_oldest(db, queue, stream, f"{stream} {cutoff_ms:013d}", math.inf)
-        steps += count > 0
+        if count > 0:
+            steps += 1
         if count == _STEP or steps == _MAX_STEPS:
             return True
     return _shrink(db, queue, max_bytes)

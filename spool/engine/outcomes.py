@@ -111,15 +111,8 @@ def _count(tx: QueueTransaction, job: JobRecord, outcome: Unsuccessful) -> _Effe
     if not isinstance(outcome, Retried | Buried):
         job.forgiven += 1
     match outcome:
-        case Retried(_, delay_ms, max_attempts, error, cause, max_crashes):
-            if cause in ("crashed", "timed_out"):
-                tx.counters[cause] += 1
-            job.crashes += cause == "crashed"
-            if job.attempts - job.forgiven >= max_attempts:
-                return _Effect(error, "max_attempts" if cause == "failed" else cause)
-            if cause == "crashed" and job.crashes >= max_crashes:
-                return _Effect(error, "poison")
-            return _Effect(error, None, "retried", _due_after(tx, delay_ms))
+        case Retried():
+            return _count_failure(tx, job, outcome)
         case Buried(_, reason, error):
             return _Effect(error, reason)
         case Snoozed(suspension=Suspension() as suspension):
@@ -134,6 +127,20 @@ def _count(tx: QueueTransaction, job: JobRecord, outcome: Unsuccessful) -> _Effe
             return _Effect(error, "poison" if job.lost >= max_lost else None, due_ms=_due_after(tx, delay_ms))
         case _:
             return _Effect(due_ms=tx.now + RECHECK_MS)
+
+
+def _count_failure(tx: QueueTransaction, job: JobRecord, outcome: Retried) -> _Effect:
+    """Count a failed attempt, and decide whether the job is retried or dead."""
+    error, cause = outcome.error, outcome.cause
+    if cause in ("crashed", "timed_out"):
+        tx.counters[cause] += 1
+    if cause == "crashed":
+        job.crashes += 1
+    if job.attempts - job.forgiven >= outcome.max_attempts:
+        return _Effect(error, "max_attempts" if cause == "failed" else cause)
+    if cause == "crashed" and job.crashes >= outcome.max_crashes:
+        return _Effect(error, "poison")
+    return _Effect(error, None, "retried", _due_after(tx, outcome.delay_ms))
 
 
 def _due_after(tx: QueueTransaction, delay_ms: int) -> int:

@@ -65,7 +65,8 @@ class Policies:
         is_blocked = name in self._sequences or sequences.is_busy(self._tx, name)
         self._sequences.add(name)
         self._members[job_id] = sequences.NewMember(name, due_ms, "halt" in fields, is_blocked)
-        self.blocked += is_blocked
+        if is_blocked:
+            self.blocked += 1
         return is_blocked
 
     def apply(self) -> None:
@@ -98,8 +99,10 @@ class Policies:
         # A time in the future means that the clock was set back, and says nothing about order.
         if any(other is not None and called_ms < other <= self._tx.now for other in others):
             return taker.id if taker else job_id
-        # A call without its debounce may have its own due time, and the waiting job could run before that.
-        if taker is None or not taker.is_replaceable or (due_ms and not policy.fields["debounce"]):
+        if taker is None or not taker.is_replaceable:
+            return None
+        if due_ms and not policy.fields["debounce"]:
+            # A call without its debounce may have its own due time, and the waiting job could run before that.
             return None
         taker.called_ms = called_ms
         self._replacements.append((taker.id, policy, called_us))

@@ -144,7 +144,8 @@ def pop(
         in_turns = groups.next_jobs(tx, want - len(taken)) if tx.has_groups else []
         rows = _rows_of(tx, in_turns) if in_turns else tx.db.execute(_READ_FIRST, (tx.queue, want - len(taken)))
         jobs, left = _read(rows, room, is_first=not taken)
-        if (suspects := [job[-1] for job in jobs if job[-1] is not None]) and bury_damaged(tx, suspects):
+        suspects = [job[-1] for job in jobs if job[-1] is not None]
+        if suspects and bury_damaged(tx, suspects):
             continue
         taken, room = taken + jobs, left
         tx.counters["n_pending"] -= len(jobs)

@@ -81,7 +81,8 @@ def held(tx: QueueTransaction, worker: str) -> tuple[list[JobRecord], list[int]]
     """Return a worker's valid jobs in claim order, and the row ids of its damaged ones."""
     rows = tx.db.execute(_HELD, (tx.queue, worker)).fetchall()
     valid = sorted((row for row in rows if row[0]), key=lambda row: row[1:3])
-    return [JobRecord(*row[3:]) for row in valid], [JobRecord(*row[3:]).seq for row in rows if not row[0]]
+    damaged = [JobRecord(*row[3:]).seq for row in rows if not row[0]]
+    return [JobRecord(*row[3:]) for row in valid], damaged
 
 
 def find(tx: QueueTransaction, job_id: str) -> tuple[State, JobRecord] | None:

@@ -100,7 +100,8 @@ def leave(tx: QueueTransaction, seqs: Sequence[int], *, are_dead: bool = False) 
     for seq in seqs:
         name, position, halts, blocked = tx.db.execute(_MEMBER, (tx.queue, seq)).fetchone() or (None,) * 4
         if position is not None:
-            unblocked += bool(blocked)
+            if blocked:
+                unblocked += 1
             if are_dead and halts:
                 tx.db.execute(_SAVE, (position, tx.now, tx.queue, seq))
             else:

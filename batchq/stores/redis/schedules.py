@@ -45,7 +45,8 @@ class RedisSchedules(RedisReads):
 
     def stored_schedules(self, queue: str, names: Sequence[str]) -> list[bytes]:
         [[token, *records]] = self._query(queue, ("HMGET", self._keys.of(queue, "stored_schedules"), "", *names))
-        return [MISSING + (token or b"") if record is None else record for record in records]
+        missing = MISSING + (token or b"")
+        return [missing if record is None else record for record in records]
 
     def schedule_names(self, queue: str, start: str, limit: int) -> list[str]:
         key = self._keys.of(queue, "schedule_names")
@@ -64,6 +65,11 @@ def _size(change: ScheduleChange) -> int:
 
 def _arguments(change: ScheduleChange) -> tuple[Arg, ...]:
     name, expected, record, job, after, of_outcomes, is_stored, due_ms = change
-    kind = "stored" if is_stored else "outcomes" if of_outcomes else "declared"
+    if is_stored:
+        kind = "stored"
+    elif of_outcomes:
+        kind = "outcomes"
+    else:
+        kind = "declared"
     job_args = codec.job_args([job]) if job else ("", "", "")
     return name, expected, record, after, *job_args, kind, "" if due_ms is None else due_ms

@@ -49,7 +49,8 @@ class Outage:
             elif denied == self._denied:
                 return
             self._denied = denied
-            self.count += not denied
+            if not denied:
+                self.count += 1
         rejected = denied or (isinstance(error, AttemptFailed) and error.is_client_limit)
         if not self.quiet or (rejected and self.logs_refusals):
             why = None if denied else _WHY.get(self._events[0])

@@ -62,7 +62,9 @@ class ClusterLink(Link):
         return self._connection is not None or any(link.is_open for link in self._links.values())
 
     def parts(self) -> list[Link]:
-        return [link for link in self._links.values() if link.is_open] if self._links else super().parts()
+        if not self._links:
+            return super().parts()
+        return [link for link in self._links.values() if link.is_open]
 
     def written_to(self, key: str) -> Link:
         if not self._links:
