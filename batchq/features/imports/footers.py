@@ -1,20 +1,20 @@
-"""Finds the rejected rows that may be totals or notes, and a rule of --exclude-rows for each. This is only advice.
+"""Finds a rule of --exclude-rows for each rejected row that ends a table, and may be a total or a note.
 
-A rule names a cell that has a word for totals. At the end of a table, it can also name a row's first cell, if the
-accepted rows have no such cell. No rule matches an accepted row of the sample.
+This is only advice. A rule names a row's first cell if the accepted rows have no such cell, or a cell that starts or
+ends with a word for totals. No rule matches an accepted row of the sample.
 """
 
 from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from batchq.core.cells import is_null
 from batchq.features.imports.opener import Input
 from batchq.features.imports.readers.exclusion import Rule
-from batchq.features.imports.readers.rows import RAW_MAX, Row, UnreadableRow
+from batchq.features.imports.readers.rows import RAW_MAX, Row, UnreadableRow, shorten
 from batchq.features.imports.readers.totals import TOTAL_WORD
 from batchq.features.imports.reports.tracker import cells_of
 
@@ -24,80 +24,93 @@ MAX_EXAMINED = 100
 _MAX_TEXT = 40
 
 _WORD = re.compile(r"[^\W\d_]{2}")
-#: A number or a date, which may differ in the next export.
-_FIGURES = re.compile(r"\d(?:[\W\d]*\d)?")
+#: A number or a date, which may differ in the next export. One that follows a letter or a hyphen is part of a code.
+_FIGURES = re.compile(r"(?<![\w-])\d(?:[\W\d]*\d)?")
 
 
 class Footer(NamedTuple):
     """A rejected row that is probably not data."""
 
-    row: Row | UnreadableRow
+    row: UnreadableRow
     rule: Rule
+    #: The name and the text of the cell that has rejected the row, if a single cell has.
+    bad_cell: tuple[str, str] | None
 
 
 class LastRejected:
-    """The last rejected rows of an input."""
+    """The rejected rows since an input's last accepted row."""
 
     def __init__(self) -> None:
-        self.rows: deque[Row | UnreadableRow] = deque(maxlen=MAX_EXAMINED)
-        #: The first and the last line of the latest rejected rows that follow each other.
-        self._first_line = self._last_line = 0
+        self._rows: deque[UnreadableRow] = deque(maxlen=MAX_EXAMINED)
+        self._last_line = 0
 
-    def add(self, row: Row | UnreadableRow, previous_line: int) -> None:
+    def add(self, row: UnreadableRow, previous_line: int) -> None:
         """Keep a rejected row. `previous_line` is the line of the row above, whether that was rejected or not."""
         if previous_line != self._last_line:
-            self._first_line = row.line
+            self._rows.clear()
         self._last_line = row.line
         if sum(map(len, row.raw)) <= RAW_MAX:
-            self.rows.append(row)
+            self._rows.append(row)
 
-    def is_at_end(self, row: Row | UnreadableRow, final_line: int) -> bool:
-        """Return whether no accepted row follows this one, given the line of the table's last row."""
-        return self._last_line == final_line and row.line >= self._first_line
+    def at_end(self, final_line: int) -> list[UnreadableRow]:
+        """Return the rejected rows that end the table, given the line of its last row."""
+        return list(self._rows) if self._last_line == final_line else []
 
 
-def find_footers(input_: Input, rejected: LastRejected, final_line: int) -> list[Footer]:
-    """Return the rejected rows that have a rule. `final_line` is the line of the table's last row."""
-    if input_.opened.exclusion is None or not rejected.rows:
+def find_footers(input_: Input, rejected: Sequence[UnreadableRow]) -> list[Footer]:
+    """Return those of a table's last rows that have a rule."""
+    if input_.opened.exclusion is None or not rejected:
         return []
     # A rule counts the columns as the file does.
     facts = input_.opened.facts | {"ignored_columns": ()}
-    rejected_lines = {row.line for row in rejected.rows}
     readable = [row for row in input_.sample.rows if isinstance(row, Row)]
-    accepted = [cells_of(row, input_.source, facts) for row in readable if row.line not in rejected_lines]
+    accepted = [cells_of(row, input_.source, facts) for row in readable if row.line < rejected[0].line]
     footers = []
-    for row in rejected.rows:
+    for row in rejected:
         cells = [cell.strip() for cell in cells_of(row, input_.source, facts)]
-        for rule in _possible_rules(cells, accepted, is_at_end=rejected.is_at_end(row, final_line)):
+        bad_cell = _bad_cell(input_, row)
+        for rule in _possible_rules(cells, accepted, bad_cell[1].strip() if bad_cell else None):
             if not any(map(rule.matches, accepted)):
-                footers.append(Footer(row, rule))
+                footers.append(Footer(row, rule, bad_cell))
                 break
     return footers
 
 
-def _possible_rules(cells: list[str], accepted: list[list[str]], *, is_at_end: bool) -> Iterator[Rule]:
+def _bad_cell(input_: Input, row: UnreadableRow) -> tuple[str, str] | None:
+    names = input_.opened.names or input_.sample.numbers
+    for name, cell in zip(names, cells_of(row, input_.source, input_.opened.facts), strict=False):
+        if row.reason.startswith(f"column {shorten(name)}:"):
+            return name, cell
+    return None
+
+
+def _possible_rules(cells: list[str], accepted: list[list[str]], bad_text: str | None) -> Iterator[Rule]:
     """Yield the rules for a row, starting with the one that a real row is least likely to match."""
-    may_be_footer = is_at_end and bool(accepted) and any(cells)
+    is_comparable = bool(accepted) and any(cells)
     labels = [place for place, cell in enumerate(cells) if TOTAL_WORD.search(cell)]
-    if may_be_footer:
-        labels = _leading_label(cells, accepted) + labels
+    if is_comparable:
+        labels = _leading_label(cells, accepted, bad_text) + labels
     for place in labels:
         text = _lasting_text(cells[place])
         if _WORD.search(text):
             yield Rule.of(place, text)
-    if may_be_footer and not cells[0]:
+    if is_comparable and not cells[0]:
         yield Rule.of(0, "")
 
 
-def _leading_label(cells: list[str], accepted: list[list[str]]) -> list[int]:
-    """Return the position of the first filled cell, if it stands alone or its column has no words. Otherwise []."""
+def _leading_label(cells: list[str], accepted: list[list[str]], bad_text: str | None) -> list[int]:
+    """Return the position of the first filled cell if it may be a label, and otherwise [].
+
+    It must stand alone, or have rejected its row in a column that has no other words.
+    """
     first, *others = [place for place, cell in enumerate(cells) if cell]
     if is_null(cells[first]):
         return []
+    if not others:
+        return [first]
     column = [row[first] for row in accepted if first < len(row)]
-    if others and any(map(_WORD.search, column)):
-        return []
-    return [first]
+    is_label = cells[first] == bad_text and not any(map(_WORD.search, column))
+    return [first] if is_label else []
 
 
 def _lasting_text(cell: str) -> str:

@@ -189,7 +189,6 @@ def test_unknown_column_is_refused_in_words_for_the_customer(spool):
         ("2026-03-31,Closing balance,65.20", ["Payee=Closing balance"]),
         ("2026-03-01,Opening Balance,0\n2026-03-31,Sum,1", ["Payee=Opening Balance", "Payee=Sum"]),
         ('"It\'s for\ninformation only"', ["Day=It's for*"]),
-        ("Day,Payee,Amount", ["Day=Day"]),
     ],
 )
 def test_suggested_rules_leave_out_the_footer(spool, footer, rules):
@@ -209,12 +208,57 @@ def test_suggested_rules_leave_out_the_footer(spool, footer, rules):
         "2026-13-03,Florist,1",
         "2026-03-03,Florist,many",
         "unknown,Florist,1\n2026-03-04,Gym,1",
+        "2026-03-03,Dim Sum House,",
+        "2026-03-03,TOTAL 4411 PARIS,many\n2026-03-04,Gym,1",
     ],
 )
 def test_rejected_row_of_data_gets_no_rule(spool, rows):
     told = spool.run("import", spool.write("in.csv", f"{HEADER}{ROWS}{rows}\n"), *BOOK).err
     assert suggested(told) == []
     assert ("decimal? in --types" in told) == rows.endswith(",")
+
+
+@pytest.mark.parametrize(("row", "rules"), [("KIT-400,Kit,", []), ("KIT-400,,", ["sku=KIT-400"])])
+def test_rule_does_not_generalize_a_code(spool, row, rules):
+    name = spool.write("in.csv", f"sku,name,qty\n1,Tea,1\n2,Rice,2\n{row}\n")
+    assert suggested(spool.run("import", name, "--job", "book", "--types", "qty:int").err)[1::2] == rules
+
+
+def test_row_at_which_a_strict_import_stops_is_not_taken_for_its_end(spool):
+    told = spool.run("import", spool.write("in.csv", f"{HEADER}{ROWS},Pending,\n{ROWS}"), *BOOK, "--strict").err
+    assert (suggested(told), "day? in --types" in told) == ([], True)
+
+
+@pytest.mark.parametrize("rows", [ROWS, ""], ids=["imported", "refused"])
+def test_subtotals_cause_no_advice_to_accept_their_cells(spool, rows):
+    told = spool.run("import", spool.write("in.csv", HEADER + f"{rows},Subtotal,1\n" * 150), *BOOK).err
+    assert (set(suggested(told)), "to accept" in told) == ({"--exclude-rows", "Payee=Subtotal"}, False)
+
+
+def test_refusal_of_a_new_rule_names_the_one_remedy_that_works(spool):
+    name = spool.write("in.csv", f"{HEADER}{ROWS}Total,,65.20\n")
+    spool.run("import", name, *BOOK)
+    told = (
+        spool.run("import", name, *BOOK, *RULE).ended(2, "changed (exclude_rows) since. Pass --only-changed once").err
+    )
+    assert "table of failed rows" not in told
+    spool.run("import", name, *BOOK, *RULE, "--only-changed").ended(0)
+    spool.run("import", name, *BOOK, *RULE).ended(0)
+    assert payees(spool) == PAYEES
+
+
+def test_new_rule_warns_of_the_dead_rows_that_stay_in_the_last_import(spool):
+    shop = Shop(spool).deploy("n: int", "0.17")
+    shop.fatal.append(1)
+    shop.send("n\n1\n2\nnotes\n", only_changed=True)
+    shop.work()
+    with pytest.warns(UserWarning, match=rf"1 dead rows stay in the last import \({shop.imported.id}\)"):
+        shop.send("n\n1\n2\nnotes\n", only_changed=True, exclude_rows="n=notes")
+
+
+def test_numbered_rule_does_not_hide_the_header_below_a_title(spool):
+    name = spool.write("in.csv", f"Statement,,\n{HEADER}{ROWS}{HEADER}")
+    assert (spool.imported(name, *BOOK, "--exclude-rows", "1=Day")["excluded"], payees(spool)) == (1, PAYEES)
 
 
 def test_missing_value_of_a_real_row_is_still_explained_beside_a_total(spool):

@@ -117,6 +117,9 @@ def without_excluded(records: list[SampleRow], options: ReaderOptions) -> list[S
         return records
     for position, record in enumerate(records):
         names = options.columns or record.cells
+        if extent(names) < 2:
+            # A title would do for a rule that has a number, and the rule might then match the header.
+            continue
         with suppress(InputRefused):
             return _without_matches(records, position + 1, Exclusion(options.exclude_rows, names, extent(names)))
     return records

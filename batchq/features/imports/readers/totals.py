@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 #: The start of the advice that ends a warning about totals.
 LEAVE_OUT = " To leave out such rows"
@@ -23,5 +24,10 @@ def _forms(word: str) -> tuple[str, ...]:
 TOTALS = frozenset(form for word in _WORDS for form in _forms(word))
 #: The start of a first cell such as "Total: Account".
 LABELLED_TOTAL = re.compile(f"(?:{_ANY_WORD}): ", re.IGNORECASE)
-#: One of the words anywhere in a cell. This is too weak a sign for a row that is valid.
-TOTAL_WORD = re.compile(rf"\b(?:{_ANY_WORD})\b", re.IGNORECASE)
+#: One of the words at the start or the end of a cell. This is a sign only in a rejected row at the end of a table.
+TOTAL_WORD = re.compile(rf"^(?:{_ANY_WORD})\b|\b(?:{_ANY_WORD}):?$", re.IGNORECASE)
+
+
+def has_total(cells: Iterable[object]) -> bool:
+    """Return whether a row has a cell that consists of a word for totals. Some cells may have been converted."""
+    return any(type(cell) is str and cell in TOTALS for cell in cells)

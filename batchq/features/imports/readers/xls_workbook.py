@@ -94,7 +94,13 @@ class XlsWorkbook(Workbook):
     def _add_value(self, row: Element, cell: Any) -> None:
         kind = _CELL_TYPES.get(cell.ctype, "str")
         node = SubElement(SubElement(row, "c", t=kind, s=str(cell.xf_index)), "v")
-        node.text = self._error_texts.get(cell.value, "#N/A") if kind == "e" else str(cell.value)
+        if kind == "e":
+            node.text = self._error_texts.get(cell.value, "#N/A")
+        elif kind == "n":
+            # xlrd gives every number as a float.
+            node.text = str(cell.value).removesuffix(".0")
+        else:
+            node.text = str(cell.value)
 
 
 def _read_file(source: InputSource) -> bytes:

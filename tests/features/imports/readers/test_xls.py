@@ -29,6 +29,10 @@ def test_cells_are_read_as_in_xlsx(read):
     assert list(values[1].values()) == ["1999-12-31", "", " 007", "-12", "02134", "true", "123456789012345"]
 
 
+def test_whole_number_of_16_digits_gets_no_fraction(read):
+    assert read.values("in.xls", xls(A=[["card"], [4111111111111110]])) == [{"card": "4111111111111110"}]
+
+
 def test_dates_can_count_from_1904(read):
     book = xls(lambda book: book.set_dates_1904(True), Sheet=[["day"], [(1, "yyyy-mm-dd")]])
     assert read.values("in.xls", book) == [{"day": "1904-01-02"}]
