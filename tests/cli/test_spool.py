@@ -111,6 +111,12 @@ def test_cat_accepts_ids_and_queues_that_are_named_like_a_state(run: Run, scene:
     assert [job["kwargs"]["n"] for job in run("spool", "cat", *paths).ended(0).lines] == list(paths.values())
 
 
+@pytest.mark.parametrize("place", ["pending/mail/a:1", "mail/a:1/pending", "a:1/pending", "pending/a:1", "mail/a:1"])
+def test_cat_accepts_the_state_anywhere_in_a_path(run: Run, scene: JobFactory, place: str) -> None:
+    scene.pending("a:1", queue="mail", n=1)
+    assert run("spool", "cat", place).ended(0).json["kwargs"] == {"n": 1}
+
+
 def test_rejected_file_can_be_corrected_and_accepted(run: Run, scene: JobFactory, path: Path) -> None:
     drop(path, "order.json", '{"job":')
     ingest(scene.store)

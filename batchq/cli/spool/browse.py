@@ -143,9 +143,13 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
 
 def _job_at(store: SpoolStore, place: str) -> Job | None:
     """Return the job at a path such as QUEUE/STATE/ID, in which the queue and the state are optional."""
-    *folders, job_id = place.split("/", 2)
+    parts = place.split("/", 2)
+    if len(parts) == 3 and parts[1] in STATES:
+        # This is a path from `ls`, whose queue and id may be named like a state.
+        names = [parts[0], parts[2]]
+    else:
+        names = [part for part in parts if part not in STATES]
+    *queue, job_id = names or parts[-1:]
     if not job_id.isprintable():
         return None
-    if len(folders) == 1 and folders[0] in STATES:
-        return find_job(store, job_id, None)
-    return find_job(store, job_id, folders[0] if folders else None)
+    return find_job(store, job_id, queue[0] if queue else None)
