@@ -87,7 +87,7 @@ class Child:
         return [run for _, run in self.slot.in_progress()]
 
     def intact_runs(self) -> list[HandlerCall]:
-        """Return the calls in progress, except those whose record the worker is still writing."""
+        """Return the calls in progress, except those whose record is only partly written."""
         return [run for run in self.runs() if not run.torn]
 
     def timed_out_runs(self) -> tuple[HandlerCall, ...]:

@@ -236,7 +236,7 @@ class Compensation:
             task.cancel = partial(self._cancel, task, task.cancel)  # type: ignore[method-assign]
 
     def _cancel(self, task: Task, cancel: Callable[[object], bool], msg: object = None) -> bool:
-        """Cancel a task, or postpone that while it compensates.
+        """Cancel a task, or postpone that while the job compensates.
 
         The job's other tasks cannot cancel it. Its own code can, such as a timeout in its step.
         """
