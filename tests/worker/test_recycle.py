@@ -88,13 +88,13 @@ def test_concurrent_worker_is_replaced_while_its_long_jobs_run_and_stay_cancella
     assert pool.stop() == 0
 
 
-def hold_two_workers_past_max_jobs(rig: Rig, *flags: str, slow_s: float = 0.01):
+def hold_two_workers_past_max_jobs(rig: Rig, *flags: str, slow_s: float = 0.01, second_waits_for: str = "go"):
     """Give two workers in turn a long job. The pool has no room for a third. Return the pool and the second's pid."""
     threshold = override("batchq.worker.departure", SLOW_S=slow_s)
     rig.app(APP + override("batchq.worker.recycle", LOOK_S=0, JITTER=0) + threshold)
     pool = rig.start("-c", "4", "--threads", "--max-jobs", "2", *flags, n=1)
-    for turn in (1, 2):
-        pid = rig.until_started(rig.enqueue("waits", "go"))
+    for turn, signal_file in enumerate(("go", second_waits_for), 1):
+        pid = rig.until_started(rig.enqueue("waits", signal_file))
         rig.until_started(rig.enqueue("waits"))
         rig.until(lambda turn=turn: len(pool.lines("recycled")) == turn, "the worker has reached max_jobs")
     return pool, pid
@@ -115,6 +115,19 @@ def test_worker_without_a_slow_job_keeps_max_jobs_although_it_has_no_replacement
     _, second = hold_two_workers_past_max_jobs(rig, slow_s=3600)
     later = rig.enqueue("waits")
     let_pass(1.2)
+    (rig.folder / "go").touch()
+    assert rig.until_started(later) != second
+
+
+@on_spool
+def test_slow_job_that_was_claimed_beyond_max_jobs_allows_no_further_claims(rig: Rig) -> None:
+    # Otherwise a steady load of slow jobs would keep the worker alive for as long as the first one's job runs.
+    _, second = hold_two_workers_past_max_jobs(rig, second_waits_for="early")
+    assert rig.until_started(rig.enqueue("waits", "go")) == second
+    (rig.folder / "early").touch()
+    rig.until_counts(done=3, active=2)
+    later = rig.enqueue("waits")
+    let_pass(0.3)
     (rig.folder / "go").touch()
     assert rig.until_started(later) != second
 
