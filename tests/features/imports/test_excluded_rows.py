@@ -250,7 +250,7 @@ def test_refusal_of_a_new_rule_names_the_one_remedy_that_works(spool):
 def test_new_rule_warns_of_the_dead_rows_that_stay_in_the_last_import(spool):
     shop = Shop(spool).deploy("n: int", "0.17")
     shop.fatal.append(1)
-    shop.send("n\n1\n2\nnotes\n", only_changed=True)
+    shop.send("n\n1\n2\nnotes\n")
     shop.work()
     with pytest.warns(UserWarning, match=rf"1 dead rows stay in the last import \({shop.imported.id}\)"):
         shop.send("n\n1\n2\nnotes\n", only_changed=True, exclude_rows="n=notes")
