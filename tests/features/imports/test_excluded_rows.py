@@ -154,7 +154,7 @@ def test_rejected_row_is_corrected_beside_excluded_ones(place, in_table):
     counts = shop.send(text, exclude_rows="Day=Total").counts
     assert (counts.excluded, counts.rows, len(shop.reasons())) == (2, 2, 1)
     if in_table:
-        shop.correct(("four", "4"), exclude_rows=["Payee=Bakery"])
+        shop.correct(("four", "4"), exclude_rows=["Day=Total"])
     else:
         assert shop.send(text.replace("four", "4").replace(",,6", ",,10"), exclude_rows=["Day=Total"]).counts.excluded
     assert ([row[1] for row in shop.work()], shop.imported.progress().failed) == (["Gym", "Bakery"], 0)
@@ -239,7 +239,9 @@ def test_refusal_of_a_new_rule_names_the_one_remedy_that_works(spool):
     name = spool.write("in.csv", f"{HEADER}{ROWS}Total,,65.20\n")
     spool.run("import", name, *BOOK)
     told = (
-        spool.run("import", name, *BOOK, *RULE).ended(2, "changed (exclude_rows) since. Pass --only-changed once").err
+        spool.run("import", name, *BOOK, *RULE)
+        .ended(2, "changed (exclude_rows) since. Pass --only-changed to apply")
+        .err
     )
     assert "table of failed rows" not in told
     spool.run("import", name, *BOOK, *RULE, "--only-changed").ended(0)
@@ -250,10 +252,60 @@ def test_refusal_of_a_new_rule_names_the_one_remedy_that_works(spool):
 def test_new_rule_warns_of_the_dead_rows_that_stay_in_the_last_import(spool):
     shop = Shop(spool).deploy("n: int", "0.17")
     shop.fatal.append(1)
-    shop.send("n\n1\n2\nnotes\n")
+    shop.send("n\n1\n2\n99\n")
     shop.work()
     with pytest.warns(UserWarning, match=rf"1 dead rows stay in the last import \({shop.imported.id}\)"):
-        shop.send("n\n1\n2\nnotes\n", only_changed=True, exclude_rows="n=notes")
+        shop.send("n\n1\n2\n99\n", only_changed=True, exclude_rows="n=99")
+
+
+WITH_TOTAL = "n,color\n1,red\n2,pink\n3,red\nTotal,\n"
+
+
+@pytest.fixture
+def failing(place):
+    """A finished import with a dead row and a rejected total."""
+    shop = Shop(place).deploy("n: int, color: str", "0.17")
+    shop.fatal.append("pink")
+    with pytest.warns(UserWarning, match="may hold totals"):
+        shop.send(WITH_TOTAL)
+    shop.work()
+    return shop
+
+
+def test_new_rule_keeps_the_import_and_its_dead_rows(failing):
+    first = failing.imported.id
+    failing.send(WITH_TOTAL, exclude_rows="n=Total", only_changed=True)
+    assert (failing.imported.id, failing.reasons()) == (first, ["Dead: refused", "skipped: the row is excluded"])
+    failing.send(WITH_TOTAL.replace("pink", "green"), exclude_rows="n=Total")
+    assert (failing.work(), failing.imported.progress().failed) == ([(2, "green")], 0)
+
+
+@pytest.mark.parametrize("in_table", [True, False])
+def test_correction_with_a_new_rule_ends_the_rejection_of_the_total(failing, in_table):
+    if in_table:
+        summary = failing.correct(("pink", "green"), exclude_rows="n=Total")
+    else:
+        summary = failing.send(WITH_TOTAL.replace("pink", "green"), exclude_rows="n=Total")
+    assert (summary.counts.rejected, summary.counts.excluded) == (0, 1)
+    assert (failing.work(), failing.imported.progress().failed) == ([(2, "green")], 0)
+
+
+def test_dry_run_of_a_table_leaves_the_excluded_row_rejected(failing):
+    imported = failing.imported
+    assert failing.correct(exclude_rows="n=Total", dry_run=True).counts.excluded == 1
+    assert imported.progress().rejected == 1
+
+
+def test_edited_row_of_a_table_runs_although_it_matched_a_rule(failing):
+    failing.correct(('"Total",""', '"4","blue"'), exclude_rows="n=Total")
+    assert failing.work() == [(4, "blue")]
+
+
+def test_rejected_row_is_reported_again_once_its_rule_is_removed(spool):
+    name = spool.write("in.csv", f"{HEADER}{ROWS},Gym,1\n")
+    for rule, code in ((), 1), (("--exclude-rows", "Day="), 0), ((), 1):
+        assert spool.imported(name, *BOOK, "--only-changed", *rule)["code"] == code
+    assert payees(spool) == PAYEES
 
 
 def test_numbered_rule_does_not_hide_the_header_below_a_title(spool):
