@@ -290,6 +290,29 @@ def test_correction_with_a_new_rule_ends_the_rejection_of_the_total(failing, in_
     assert (failing.work(), failing.imported.progress().failed) == ([(2, "green")], 0)
 
 
+@pytest.mark.filterwarnings("ignore:.*may hold totals")
+def test_row_beside_the_total_is_corrected_with_a_new_rule(spool):
+    shop = Shop(spool).deploy("n: int, color: str", "0.17")
+    shop.send("n,color\n1,red\nfour,red\nTotal,\n")
+    first = shop.imported.id
+    shop.send("n,color\n1,red\n4,red\nTotal,\n", exclude_rows="n=Total")
+    assert (shop.imported.id, shop.work(), shop.imported.progress().failed) == (first, [(1, "red"), (4, "red")], 0)
+
+
+def test_corrected_row_is_not_excluded_for_its_old_cells(spool):
+    shop = Shop(spool).deploy("n: int, color: str", "0.17")
+    shop.send("n,color\n1,red\n,blue\n")
+    shop.send("n,color\n1,red\n3,blue\n", exclude_rows="n=")
+    assert (shop.work(), shop.reasons()) == ([(1, "red"), (3, "blue")], [])
+
+
+def test_doubtful_correction_of_a_row_that_matched_a_rule_is_reported(spool):
+    shop = Shop(spool).deploy("n: int, code: str", "0.17")
+    shop.send("n,code\n1,a\n,007\n")
+    counts = shop.send("n,code\n1,a\n3,7\n", exclude_rows="n=").counts
+    assert (counts.rejected, counts.excluded, shop.imported.progress().rejected) == (1, 0, 1)
+
+
 def test_dry_run_of_a_table_leaves_the_excluded_row_rejected(failing):
     imported = failing.imported
     assert failing.correct(exclude_rows="n=Total", dry_run=True).counts.excluded == 1
