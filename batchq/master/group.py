@@ -137,7 +137,7 @@ class Group:
         surplus = 0 if keeps_old else max(0, up + len(old) - self.want)
         has_no_room = fork_failed or is_full
         needs_room = bool(old) and has_no_room and up == len(new)
-        if needs_room and not any(child.is_old and child.is_leaving for child in self):
+        if needs_room and not self._has_leaving_old_worker():
             # One old worker has to exit before its replacement can be forked.
             surplus = max(surplus, 1)
         for child in old[:surplus]:
@@ -146,6 +146,9 @@ class Group:
         booted = up + self._recycled
         has_enough_new = booted >= self.want or (fork_failed and up > 0)
         return len(old) <= surplus and has_enough_new
+
+    def _has_leaving_old_worker(self) -> bool:
+        return any(child.is_old and child.is_leaving for child in self)
 
     # -- exits and failed boots
 

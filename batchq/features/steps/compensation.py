@@ -280,7 +280,7 @@ class Compensation:
         self._watchdog = self._watchdog or asyncio.create_task(self._give_up_when_stuck(), context=Context())
 
     async def _give_up_when_stuck(self) -> None:
-        """Once no task can go on, end the delayed joins and apply the ignored cancellations.
+        """End the delayed joins and apply the ignored cancellations, once no task can go on.
 
         A handler would otherwise wait forever for a task that ends only when it is cancelled.
         """

@@ -55,7 +55,10 @@ class Exclusion:
     """The rules for one table, and the rows that they have left out. Raises InputRefused for an unknown column."""
 
     def __init__(self, rules: Sequence[str], names: Sequence[str], width: int) -> None:
-        """`names` is empty if the columns have only numbers. A complete row has at least `width` cells."""
+        """Find the column that each rule names.
+
+        `names` is empty if the columns have only numbers. A complete row has at least `width` cells.
+        """
         self._names = [name.strip() for name in names]
         self._width = width
         self.rules = [self._parse(rule) for rule in rules]
