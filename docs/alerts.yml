@@ -28,7 +28,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A job in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
-          description: "Unless BatchqJobsLimited fires too, add workers, or look for a hung handler with batchq top. -n cannot help a dedicated queue, so enlarge its entry"
+          description: "Unless BatchqJobsLimited fires too, add workers, or look for a hung handler with batchq top. -n cannot help a dedicated queue, so raise its own processes or concurrency"
       - alert: BatchqJobsDie
         expr: max by (namespace, job, queue) (batchq:queue_events:increase15m{event="dead"}) > 0
         labels: {severity: warning}
