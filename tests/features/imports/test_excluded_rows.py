@@ -299,6 +299,26 @@ def test_row_beside_the_total_is_corrected_with_a_new_rule(spool):
     assert (shop.imported.id, shop.work(), shop.imported.progress().failed) == (first, [(1, "red"), (4, "red")], 0)
 
 
+@pytest.mark.filterwarnings("ignore:.*may hold totals")
+def test_rows_below_an_excluded_subtotal_are_compared_with_their_own_old_cells(spool):
+    shop = Shop(spool).deploy("n: int, code: str", "0.17")
+    shop.send("n,code\n1,a\nTotal,\ntwo,b\n3,c\nfour,007\n5,e\n")
+    shop.work()
+    counts = shop.send("n,code\n1,a\nTotal,\n2,b\n3,c\n4,7\n5,e\n", exclude_rows="n=Total").counts
+    assert (counts.rejected, shop.work()) == (1, [(2, "b")])
+
+
+@pytest.mark.filterwarnings("ignore:.*may hold totals")
+def test_row_below_an_excluded_subtotal_replaces_its_own_dead_job(spool):
+    shop = Shop(spool).deploy("n: int, color: str", "0.17")
+    shop.fatal += ["pink", "grey"]
+    shop.send("n,color\n1,red\nTotal,\n2,pink\n3,red\n4,grey\n5,red\n")
+    shop.work()
+    shop.send("n,color\n1,red\nTotal,\n3,red\n4,green\n5,red\n", exclude_rows="n=Total")
+    assert shop.work() == [(4, "green")]
+    assert [job.kwargs["n"] for job in shop.app.jobs(queue="default", state="dead")] == [2]
+
+
 def test_corrected_row_is_not_excluded_for_its_old_cells(spool):
     shop = Shop(spool).deploy("n: int, color: str", "0.17")
     shop.send("n,color\n1,red\n,blue\n")
