@@ -58,7 +58,7 @@ def test_later_import_knows_which_rows_a_table_has_corrected(rows):
     table.write_bytes(table.read_bytes().replace(b'"two"', b'"2"'))
     rows.run("failed.csv")
     rows.write("people.csv", "1,Ann", "two,Bob", "3,Cy")
-    assert "its correction has been imported" in rows.run("people.csv", "--only-changed", code=1)
+    assert "its correction has been imported" in rows.run("people.csv", "--only-changed")
     assert rows.loaded(3) == ["1 Ann", "2 Bob", "3 Cy"]
 
 
