@@ -27,19 +27,15 @@ from .deployment import (
     V0_12,
     V0_16,
     V0_17,
+    V0_18,
     Deployment,
     releases_since,
 )
-from .surface import LIBRARIES
 
 SNAPSHOTS = (
     "8dbd542-spool",
     "6ee6bc2-spool",
-    *(
-        f"{commit}-{kind}"
-        for commit in RELEASES
-        for kind in ("spool", "redis", "surface", "spool-values", "redis-values")
-    ),
+    *(f"{commit}-{kind}" for commit in RELEASES for kind in ("spool", "redis", "spool-values", "redis-values")),
     *(f"{commit}-{store}-0_5" for commit in releases_since(V0_5) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_6" for commit in releases_since(V0_6) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_7" for commit in releases_since(V0_7) for store in ("spool", "redis")),
@@ -50,6 +46,7 @@ SNAPSHOTS = (
     *(f"{commit}-{store}-0_12" for commit in releases_since(V0_12) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_16" for commit in releases_since(V0_16) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_17" for commit in releases_since(V0_17) for store in ("spool", "redis")),
+    *(f"{commit}-{store}-0_18" for commit in releases_since(V0_18) for store in ("spool", "redis")),
 )
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"
@@ -68,9 +65,6 @@ def generate(name):
             deployment.env["BATCHQ_ENQUEUE_TIMEOUT"] = "1s"  # The scenario includes an outage.
         (deployment.site / "tests").symlink_to(HERE.parent)
         (deployment.site / "sitecustomize.py").write_text(HIDE_HOST)
-        if kind == "surface":
-            (snapshot.DATA / f"{name}.txt").write_text(deployment.python("-m", "tests.compat.surface", *LIBRARIES))
-            return
         scenario = "_".join(["tests.compat.scenario", *suffix])
         deployment.python("-m", scenario, str(server.pid if server else 0), timeout=600)
         expected = json.loads((deployment.folder / "expected.json").read_text())

@@ -1,0 +1,34 @@
+"""The current code continues the imports that a plain App of 0.18.0 passed as text (see `scenario_0_18`)."""
+
+import pytest
+
+from .deployment import V0_18, releases_since
+from .scenario_0_18 import DAILY, EXCLUDE, HOURLY, REPORT, START, import_command
+from .snapshot import restore
+from .variants import oldest_in_gate
+
+
+@pytest.fixture(params=oldest_in_gate(releases_since(V0_18)), autouse=True)
+def released(request, deployment, server):
+    return restore(f"{request.param}-{'redis' if server else 'spool'}-0_18", deployment, server and server.client)
+
+
+def test_waiting_rows_keep_their_text_and_the_same_files_run_no_row(deployment):
+    deployment.cli(*import_command(deployment, "by-order", DAILY))
+    deployment.cli(*import_command(deployment, "by-report", REPORT), *EXCLUDE)
+    deployment.cli(*START, "by-order,by-report")
+    assert sorted(deployment.runs()) == [
+        "'1' 'false' '1.50'",
+        "'11' 'false' '1.50'",
+        "'12' 'true' '2.50'",
+        "'2' 'true' '2.50'",
+    ]
+
+
+def test_interrupted_import_continues_as_text(deployment):
+    deployment.cli(*import_command(deployment, "by-line", HOURLY))
+    deployment.cli(*START, "by-line")
+    assert sorted(deployment.runs()) == [
+        "'1480' 'false' 'none'",
+        *(f"'{number}' 'false' '1.25'" for number in range(1481, 1490)),
+    ]
