@@ -40,7 +40,7 @@ arm_import_and_reload() {
   export BATCHQ_URL=$1 BATCHQ_APP=rows:app BATCHQ_PID_FILE=$PWD/pid BATCHQ_SPOOL=$PWD/spool
   cat >rows.py <<'END'
 from batchq import App
-app = App(defaults="0.17")
+app = App()
 @app.job
 def save(number: int):
     with open("saved", "a") as file:

@@ -29,7 +29,7 @@ from uuid import UUID
 from batchq import App
 
 Kind = enum.Enum("Kind", {{"RETAIL": "retail"}})
-app = App({arguments})
+app = App()
 
 @app.job({options})
 def load({parameters}): ...
@@ -55,8 +55,8 @@ FILES = {
 
 def write_case(folder: Path, types: list[str], rows: int) -> None:
     parameters = ", ".join(f"c{place}: {name}" for place, name in enumerate(types))
-    (folder / "converting.py").write_text(APP.format(arguments='defaults="0.17"', options="", parameters=parameters))
-    (folder / "validating.py").write_text(APP.format(arguments="", options="validate=True", parameters=parameters))
+    (folder / "converting.py").write_text(APP.format(options="", parameters=parameters))
+    (folder / "validating.py").write_text(APP.format(options="validate=True", parameters=parameters))
     with (folder / "rows.csv").open("w") as file:
         print(*(f"c{place}" for place in range(len(types))), sep=",", file=file)
         for number in range(rows):

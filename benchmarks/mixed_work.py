@@ -8,7 +8,7 @@ from typing import Any
 
 from batchq import App, webhooks
 
-app = App(defaults="0.17")
+app = App()
 deliver = webhooks.register(app, secrets=["whsec_YmVuY2htYXJrLXNlY3JldC1vZi0zMi1ieXRlcy4uLi4="], allow=["127.0.0.1/32"])
 
 

@@ -26,7 +26,7 @@ from pathlib import Path
 
 from batchq import App, BatchJob, State
 
-app = App(defaults="0.17", spool=Path(__file__).parent / "var/bulk_import")
+app = App(spool=Path(__file__).parent / "var/bulk_import")
 
 TABLE = "orders.db"
 

@@ -11,7 +11,7 @@ from math import isqrt
 
 from batchq import App
 
-app = App(defaults="0.17")
+app = App()
 
 BELOW, STEP = 5_000_000, 250_000
 

@@ -17,7 +17,7 @@ from starlette.routing import Route
 
 from batchq import App
 
-app = App(defaults="0.17")
+app = App()
 
 
 @app.job(queue="mail", timeout=30)

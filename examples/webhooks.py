@@ -20,7 +20,7 @@ from batchq import App, exponential, webhooks
 
 PORT = int(os.environ.get("RECEIVER_PORT", "8765"))
 
-app = App(defaults="0.17", spool=Path(__file__).parent / "var/webhooks")
+app = App(spool=Path(__file__).parent / "var/webhooks")
 deliver = webhooks.register(
     app,
     secrets=["whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"],

@@ -25,7 +25,7 @@ API_URL = os.environ.get("PIPELINE_API_URL", "http://127.0.0.1:8766")
 #: Less than the API's quota, because requests do not arrive at exactly the times when their jobs start.
 RATE = os.environ.get("PIPELINE_RATE", "400/s")
 
-app = App(defaults="0.17", spool=Path(__file__).parent / "var/pipeline")
+app = App(spool=Path(__file__).parent / "var/pipeline")
 app.limit_queue("pages", rate=RATE, cost=lambda text: len(text) // 4)
 
 

@@ -36,7 +36,7 @@ MODEL = "Xenova/all-MiniLM-L6-v2"
 #: The model was made for texts of up to this length.
 MAX_TOKENS = 256
 
-app = App(defaults="0.17", spool=Path(__file__).parent / "var/embeddings")
+app = App(spool=Path(__file__).parent / "var/embeddings")
 
 tqdm.monitor_interval = 0  # The download's progress bar would also leave a thread behind.
 definition = Tokenizer.from_pretrained(MODEL)

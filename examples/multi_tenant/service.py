@@ -33,7 +33,7 @@ from sqlalchemy.schema import CreateSchema
 from batchq import App, Dead, current_job, webhooks
 from batchq.sqlalchemy import enqueue_on_commit, use_outbox
 
-app = App(defaults="0.17", spool=Path(__file__).parent / "var/shop")
+app = App(spool=Path(__file__).parent / "var/shop")
 engine = create_engine(os.environ["SHOP_DATABASE_URL"])
 
 

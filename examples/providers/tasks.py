@@ -12,7 +12,7 @@ Add nginx.conf to your server, and give each provider its URL, such as https://e
 
 from batchq import App, current_job, exponential
 
-app = App(defaults="0.17", max_payload="6MiB")  # Twice the largest max_body.
+app = App(max_payload="6MiB")  # Twice the largest max_body.
 
 
 def handle(body: str, headers: dict[str, str]) -> None:

@@ -50,7 +50,7 @@ def test_top_and_the_overview_start_with_the_same_problems(app, jobs, backend):
     assert (find(app.store, app.settings), 'id="problems"' in client.html("/")) == ([], False)
     assert top(app)[1].startswith("pending 1")
 
-    app.trip("limited:secret", "default", 3600)
+    app.open_circuit("limited:secret", "default", 3600)
     app.limited.enqueue("secret")
     app.die.options(sequence="secret", halt_on_dead=True).enqueue("no")
     app.enqueue("missing")

@@ -77,7 +77,7 @@ def test_search_covers_ids_names_arguments_and_errors(app, jobs):
     waiting = app.enqueue("shop.tasks.send_mail", args=[4711], group="acme", job_id="evt_123")
 
     def found(**filters):
-        return [job.id for job in app.jobs(chosen=Selection(**filters))]
+        return [job.id for job in app.jobs(selection=Selection(**filters))]
 
     for text in ("EVT_1", "tasks.send", "471", "acme"):
         assert found(search=text) == [waiting.id], text

@@ -22,7 +22,7 @@ def explain(app, ref):
 def test_each_cause_is_explained_and_only_delays_and_retries_have_a_due_time(app, jobs):
     serve(app, "default")
     done, rate = app.limited.enqueue("a"), app.limited.enqueue("a")
-    app.trip("limited:b", "default", 46 * 60)
+    app.open_circuit("limited:b", "default", 46 * 60)
     dead = app.die.options(sequence="halts", halt_on_dead=True).enqueue("no")
     delay = app.echo.options(sequence="later", delay=90).enqueue()
     expected = {
@@ -91,7 +91,7 @@ def test_jobs_behind_a_limit_have_their_own_count_and_age(app, jobs, backend):
     app.echo.options(delay=7200).enqueue()
     jobs.run_pending()
     backend.advance(120_000)
-    app.trip("limited:a", "default", 3000)
+    app.open_circuit("limited:a", "default", 3000)
     app.limited.enqueue("a")
     for _ in range(2):
         jobs.run_pending()

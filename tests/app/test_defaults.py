@@ -3,10 +3,10 @@
 from dataclasses import asdict
 
 import pytest
+from batchq.core.defaults import defaults_of
 
 from batchq import App, Breaker, ConfigError, Selection, current_job
 from batchq.core import config
-from batchq.core.defaults import defaults_of
 from batchq.webhooks import register
 from tests.support.logs import reasons
 from tests.webhooks.deliveries import SECRET

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from batchq import Job
 
-app = batchq.App(defaults="0.16")
+app = batchq.App()
 
 @app.on_worker_start
 def connect(db: Connection | None = None): ...

@@ -34,7 +34,7 @@ def stable_fields(record):
 
 
 def describe_limiters(app, queue):
-    return {gate.name: [gate.busy, gate.waiting, gate.limit, gate.rate] for gate in app.gates(queue)}
+    return {gate.name: [gate.busy, gate.waiting, gate.limit, gate.rate] for gate in app.limits(queue)}
 
 
 def describe_0_3(app, deployment):

@@ -63,14 +63,14 @@ def write_batches(app, deployment):
 
 
 def write_limits(app, deployment):
-    app.trip("guarded", "limits", DAY)
+    app.open_circuit("guarded", "limits", DAY)
     enqueue(app, "limited", "limited-1", queue="limits")
     with deployment.running("start", "tasks:app", "-n", "2", "-q", "limits"):
         until(Path("limited-1.started").exists, "the limited job starts")
         for label in ("limited-2", "rated-1", "rated-2", "guarded-1"):
             enqueue(app, label[:-2], label, queue="limits")
         until(
-            lambda: sum(gate.waiting for gate in app.gates("limits")) == 3 and app.get("rated-1") is None,
+            lambda: sum(gate.waiting for gate in app.limits("limits")) == 3 and app.get("rated-1") is None,
             "three jobs wait at their limits",
         )
 

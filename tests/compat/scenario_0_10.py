@@ -18,7 +18,7 @@ EXPORTS = 4
 def write_woken_jobs(app, deployment):
     """Leave a long list with its first gaps filled, and a short list that still waits."""
     for handler, count in LISTS.items():
-        app.trip(handler, "woken", 86_400)
+        app.open_circuit(handler, "woken", 86_400)
         for name, options in WOKEN.items():
             for number in range(count):
                 enqueue(app, handler, f"{name}-{handler}-{number}", **options)

@@ -69,7 +69,7 @@ def write_limits(app, deployment):
     enqueue(app, "impatient", "impatient", queue="named")
     enqueue(app, "daily", "acme-second", queue="named")
     with deployment.running(*START, "named"):
-        until(lambda: sum(gate.waiting for gate in app.gates("named")) == 2, "two jobs wait at their limits")
+        until(lambda: sum(gate.waiting for gate in app.limits("named")) == 2, "two jobs wait at their limits")
 
 
 def write_debounced(app, deployment):

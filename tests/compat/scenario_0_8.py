@@ -30,7 +30,7 @@ def main():
     Path("hold").touch()
     for handler, queue in USED_UP.items():
         enqueue(app, handler, f"{handler}-first", queue=queue)
-    app.trip("by_breaker", "limits", 86_400)
+    app.open_circuit("by_breaker", "limits", 86_400)
     app.set_limit("by_override", queue="limits", rate="1/d")
     with deployment.running(*START, "-n", "2"):
         until(Path("by_lock-first.started").exists, "the lock is taken")

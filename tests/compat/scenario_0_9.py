@@ -23,7 +23,7 @@ def import_export(deployment, number):
 
 
 def write_woken_jobs(app, deployment):
-    app.trip("follow_circuit", "woken", 86_400)
+    app.open_circuit("follow_circuit", "woken", 86_400)
     for name, options in WOKEN.items():
         for number in range(EACH):
             enqueue(app, "follow_circuit", f"{name}-{number}", **options)

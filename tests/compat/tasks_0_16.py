@@ -5,7 +5,7 @@ from decimal import Decimal
 
 from batchq import App
 
-app = App(defaults="0.16")
+app = App()
 
 
 @app.job(name="bill")

@@ -7,7 +7,7 @@ from pydantic import BeforeValidator
 
 from batchq import App, Dead
 
-app = App(defaults="0.17")
+app = App()
 
 
 def parse_weight(text):

@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from batchq import App, State, Word
+from batchq import App, ResultCode, State
 from batchq.features.schedules.queries import list_schedules, resume_schedule
 from tests.support.waiting import until
 
@@ -41,7 +41,7 @@ def assert_unchanged(app, deployment, expected):
 
 def assert_jobs_finish(app, deployment):
     assert not app.enqueue("record", ["remembered"], job_id="remembered").created
-    assert app.requeue("dead") is Word.OK
+    assert app.requeue("dead") is ResultCode.OK
     app.resume("paused")
     deployment.cli(*RECOVER, "-q", "default,paused", "--burst")
     ordered = ["high", "first", "second", "low"]
@@ -83,11 +83,11 @@ def test_waiting_jobs_run_only_when_allowed(released, app, deployment):
             "only the guarded job is left",
         )
         assert sorted(deployment.runs()) == ["limited-1", "limited-2", "rated-2"]
-        app.mend("guarded", "limits")
+        app.close_circuit("guarded", "limits")
         until(lambda: app.get("guarded-1") is None, "the guarded job ends")
     assert deployment.runs()[3:] == ["guarded-1"]
     assert app.get("later").state is State.DELAYED
-    assert not any(gate.busy or gate.waiting for gate in app.gates("limits"))
+    assert not any(gate.busy or gate.waiting for gate in app.limits("limits"))
 
 
 @since_0_1

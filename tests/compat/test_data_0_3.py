@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from batchq import State, Word
+from batchq import ResultCode, State
 from tests.support.dependencies import require
 from tests.support.waiting import until
 
@@ -46,7 +46,7 @@ def test_halted_sequence_resumes_in_order(app, deployment):
     assert (halted["sequence"], halted["id"]) == ("ledger", "ledger-1")
 
     app.enqueue("record", ["ledger-5"], queue="sequences", sequence="ledger", priority=9)
-    assert app.requeue("ledger-1") is Word.OK
+    assert app.requeue("ledger-1") is ResultCode.OK
     deployment.cli(*START, "sequences", "--burst")
     assert deployment.runs()[2:] == [f"ledger-{number}" for number in range(1, 6)]
     assert list(app.jobs(queue="sequences")) == []
@@ -119,7 +119,7 @@ def test_named_limit_still_applies_and_job_gives_up_on_its_circuit(app, deployme
         until(
             lambda: app.get("impatient").state is State.DEAD and deployment.runs(), "one job gives up and another runs"
         )
-        until(lambda: sum(gate.waiting for gate in app.gates("named")) == 2, "two jobs wait at their limit")
+        until(lambda: sum(gate.waiting for gate in app.limits("named")) == 2, "two jobs wait at their limit")
     assert app.get("impatient").reason == "circuit_open"
     assert deployment.runs() == ["initech-first"]
 

@@ -90,7 +90,7 @@ def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, a
         until(lambda: not list(app.jobs()), "no job is left")
     assert sorted(runs()) == sorted(expected)
     assert [flow.step(2).result(0) for flow in flows] == [[0, 1, 2]] * 6
-    assert not any(gate.busy or gate.waiting for gate in app.gates("default"))
+    assert not any(gate.busy or gate.waiting for gate in app.limits("default"))
     for host in (previous, deployment):
         queues = json.loads(host.cli("status", "--json"))["queues"].values()
         # A step that only adds steps records no label.

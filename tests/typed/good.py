@@ -13,9 +13,9 @@ from batchq import (
     Job,
     JobDead,
     JobRef,
+    ResultCode,
     ResultGone,
     State,
-    Word,
     current_job,
     exponential,
     fixed,
@@ -67,9 +67,9 @@ assert_type(fetch.enqueue("u"), JobRef[bytes])
 assert_type(later.enqueue("u").result(), float)
 assert_type(deliver.enqueue("u").status(), State | None)
 assert_type(deliver.enqueue("u").get(), Job | None)
-assert_type(app.cancel("x"), Word)
-assert_type(app.cancel(["x"]), list[Word])
-words: list[Word] = app.requeue({"x"})
+assert_type(app.cancel("x"), ResultCode)
+assert_type(app.cancel(["x"]), list[ResultCode])
+words: list[ResultCode] = app.requeue({"x"})
 assert_type(app.get("x"), Job | None)
 nothing.enqueue()
 anything.enqueue(1, 2, a="b")
@@ -148,6 +148,6 @@ def insert(jobs: list[BatchJob]) -> None: ...
 
 app.import_file("a.csv", insert, name=uuid4(), group=7, rename={"A": "b"}, drop=None, delay="5m")
 assert_type(app.get(uuid4()), Job | None)
-assert_type(app.cancel(uuid4()), Word)
-assert_type(app.cancel([uuid4(), 7]), list[Word])
+assert_type(app.cancel(uuid4()), ResultCode)
+assert_type(app.cancel([uuid4(), 7]), list[ResultCode])
 app.get_workflow(uuid4())

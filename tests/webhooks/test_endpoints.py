@@ -62,11 +62,11 @@ def test_connection_failures_open_the_circuit_of_the_host(app, jobs):
 @pytest.mark.parametrize(("limits", "name"), [(None, "deliver"), ([Limit(limit=50)], "deliver/1")])
 def test_host_circuit_keeps_its_name_with_and_without_limits(app, jobs, receiver, limits, name):
     deliver = register(app, private=True, limits=limits)
-    app.trip(f"{name}:{host_of(receiver.url)}", "webhooks", 7200)
+    app.open_circuit(f"{name}:{host_of(receiver.url)}", "webhooks", 7200)
     deliver.options(max_attempts=2).enqueue(receiver.url, {})
     jobs.run_for(3600)
     assert receiver.got == []
-    app.mend(f"{name}:{host_of(receiver.url)}", "webhooks")
+    app.close_circuit(f"{name}:{host_of(receiver.url)}", "webhooks")
     jobs.run_pending()
     assert len(receiver.got) == 1
 

@@ -1,4 +1,4 @@
-"""Generates the API, command, settings and defaults pages of docs/reference from the code. Run `make reference`.
+"""Generates the API, command and settings pages of docs/reference from the code. Run `make reference`.
 
 The pages are committed, so they must not depend on the machine, the terminal or the Python version.
 """
@@ -7,7 +7,6 @@ from pathlib import Path
 
 from docs.tools.reference.api import api_page
 from docs.tools.reference.commands import commands_page
-from docs.tools.reference.defaults import defaults_page
 from docs.tools.reference.settings import settings_page
 
 FOLDER = Path(__file__).parents[2] / "reference"
@@ -16,5 +15,5 @@ NOTICE = "<!-- Generated from the code by `make reference`. Do not edit this fil
 
 def pages() -> dict[Path, str]:
     """Return the current text of each generated page."""
-    builders = {"api.md": api_page, "cli.md": commands_page, "defaults.md": defaults_page, "settings.md": settings_page}
+    builders = {"api.md": api_page, "cli.md": commands_page, "settings.md": settings_page}
     return {FOLDER / name: NOTICE + build() for name, build in builders.items()}

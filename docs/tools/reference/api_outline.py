@@ -34,7 +34,7 @@ SECTIONS: dict[str, list[Entry | str]] = {
         Entry(
             "App",
             constructed=True,
-            hide=("registry", "producer", "only_look", "worker_start_hooks", "worker_stop_hooks", "dead_hooks"),
+            hide=("registry", "producer", "worker_start_hooks", "worker_stop_hooks", "dead_hooks"),
         ),
         "`App.pool` returns the following class, which `batchq` does not export.",
         Entry("master.local_pool.LocalPool", only=("pid",)),
@@ -96,7 +96,6 @@ SECTIONS: dict[str, list[Entry | str]] = {
         Entry("HistoryGap"),
         Entry("State"),
         Entry("ResultCode", hide=("KNOWN", "AGAIN", "STALE", "SETTLED", "SEALED", "PAUSED", "HELD", "RENEWED")),
-        Entry("Word"),
         Entry(
             "Selection",
             hide=(

@@ -12,8 +12,6 @@ from docs.tools.reference.markdown import escape, table
 WIDTH = 100
 #: An option that this many commands share is described only once.
 MIN_SHARED = 5
-#: Earlier names of `batchq limits` and its subcommands.
-ALIASES = ("gates", "trip", "mend")
 
 
 def commands_page() -> str:
@@ -65,5 +63,5 @@ def _contexts(ctx: click.Context) -> Iterator[click.Context]:
     if isinstance(group := ctx.command, click.Group):
         for name in group.list_commands(ctx):
             command = group.get_command(ctx, name)
-            if command is not None and not command.hidden and name not in ALIASES:
+            if command is not None and not command.hidden:
                 yield from _contexts(click.Context(command, parent=ctx, info_name=name))

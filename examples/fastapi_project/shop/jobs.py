@@ -14,7 +14,7 @@ from .mail import send_mail
 logger = logging.getLogger(__name__)
 
 spool = settings.batchq_spool or BASE_DIR / "var" / "spool"
-app = App(settings.batchq_url, defaults="0.17", spool=spool, timeout="30s")
+app = App(settings.batchq_url, spool=spool, timeout="30s")
 # Jobs are written in the order's transaction, so a crash after the commit cannot lose them.
 use_outbox(app, engine, Base.metadata)
 

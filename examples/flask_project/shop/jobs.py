@@ -18,7 +18,7 @@ class FlaskContext(Middleware):
         return self.web.app_context()
 
 
-app = App(defaults="0.17")
+app = App()
 context = FlaskContext()
 app.add_middleware(context)
 

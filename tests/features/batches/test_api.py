@@ -210,7 +210,7 @@ def test_unstarted_or_expired_batch_raises_batch_gone(jobs: Harness) -> None:
     with pytest.raises(BatchGone, match="more than 7 days ago"):
         batch.progress()
     with pytest.raises(BatchGone):
-        batch.conclude()
+        batch.close()
 
 
 @pytest.mark.parametrize(

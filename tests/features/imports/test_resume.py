@@ -293,12 +293,12 @@ def test_store_outage_ends_or_pauses_the_import(spool, monkeypatch):
 
     try:
         with on("moved", kill):
-            first = spool.imported(*args, "--patience", "0s")
+            first = spool.imported(*args, "--retry-for", "0s")
         assert (first["code"], first["end"]) == (4, "failed")
         assert "run the same command to resume" in first["err"]
         start()
         with on("moved", kill), on("waiting", start):
-            done = spool.imported(*args, "--patience", "1h")
+            done = spool.imported(*args, "--retry-for", "1h")
         assert (done["code"], done["earlier"], done["enqueued"]) == (0, 480, 1020)
         with App(url=server.url, prefix=spool.prefix, fallback=False) as app:
             assert [int(job.kwargs["n"]) for job in app.jobs()] == list(range(1500))

@@ -271,7 +271,7 @@ def test_batch_stays_open_for_jobs_that_wait_in_the_outbox(new_shop):
     with pytest.raises(StoreError, match="waits in the outbox"), shop.app.batch() as batch:
         shop.commit(1, 2)
     assert (shop.run_jobs(), batch.progress().finished, shop.relay()) == ([1], False, 1)
-    batch.conclude()
+    batch.close()
     assert (shop.run_jobs(), batch.progress().total, batch.progress().finished) == ([2], 2, True)
 
 

@@ -210,7 +210,7 @@ def test_import_fails_until_its_rows_are_confirmed(serve, tmp_path):
     def run_import(timeout):
         settings = {"URL": primary.url, "ENQUEUE_CONFIRM": "replicas:1", "ENQUEUE_TIMEOUT": timeout, "SPOOL": "spool"}
         env = os.environ | {f"BATCHQ_{name}": value for name, value in settings.items()}
-        command = [sys.executable, "-m", "batchq", "import", "rows.csv", "--job", "work", "--patience", "0"]
+        command = [sys.executable, "-m", "batchq", "import", "rows.csv", "--job", "work", "--retry-for", "0"]
         return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
 
     failed = run_import("2s")

@@ -6,7 +6,7 @@ import time
 
 from batchq import App
 
-app = App(defaults="0.16")
+app = App()
 
 
 def report(event, name):
