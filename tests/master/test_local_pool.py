@@ -618,12 +618,10 @@ threading.Thread(target=threading.Event().wait, name="requests", daemon=True).st
 
 @on_spool
 @pytest.mark.parametrize("isolated", [False, True])
-def test_log_listener_is_reported_once_and_the_programs_other_threads_are_not(rig, isolated):
+def test_log_listener_and_the_programs_other_threads_are_not_reported(rig, isolated):
     source = f"for _ in range(2):\n    with app.pool(1, isolated={isolated}): pass"
     err = run(rig, WEB_SERVER + source)[1]
-    assert err.count("QueueListener does not survive") == 1
-    assert "--no-preload" not in err
-    assert "requests" not in err
+    assert "fork_unsafe" not in err
 
 
 @on_spool

@@ -24,7 +24,8 @@ from typing import Any
 import cloudpickle
 
 from batchq.errors import ConfigError
-from batchq.features.parallel.pickles import warn_if_writable_memmap, writing_to
+from batchq.features.parallel import memmaps
+from batchq.features.parallel.pickles import writing_to
 
 _PICKLES, _NAMES = "definitions", "defined-names"
 _CACHED = type(functools.cache(abs))
@@ -57,7 +58,8 @@ class Sender(cloudpickle.Pickler):  # type: ignore[misc]
         self._sent: set[str] = set()
 
     def reducer_override(self, value: Any) -> Any:
-        warn_if_writable_memmap(value)
+        if (memmap := memmaps.reduce(value)) is not NotImplemented:
+            return memmap
         if name := _name_in_main(value):
             self._seen.add(name)
         if type(value) is _CACHED and (value.__module__ == "__main__" or "<" in getattr(value, "__qualname__", "<")):
@@ -86,11 +88,10 @@ class Sender(cloudpickle.Pickler):  # type: ignore[misc]
             __slots__ = ()
 
             def reducer_override(self, value: object) -> Any:
-                warn_if_writable_memmap(value)
                 if callable(value) and (name := _name_in_main(value)) and name not in sender._seen:
                     sender._seen.add(name)
                     sender._send_new_names()
-                return NotImplemented
+                return memmaps.reduce(value)
 
         return ItemPickler
 

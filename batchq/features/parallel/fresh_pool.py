@@ -19,6 +19,7 @@ from batchq.features.parallel.pickles import WriteError, writing_to
 from batchq.features.parallel.pools import MapPool, PoolOptions
 from batchq.master.caller import Caller
 from batchq.master.local_master import LocalMaster
+from batchq.system import inherited_generators
 
 if TYPE_CHECKING:
     from batchq.features.parallel.saved_results import ResultWriter
@@ -38,6 +39,7 @@ class _Plan(NamedTuple):
     caller_pid: int
     map_prefix: str
     argv: list[str]
+    earlier_pools: int
 
     @property
     def descriptors(self) -> list[int]:
@@ -61,6 +63,7 @@ class FreshPool(MapPool):
             caller_pid=os.getpid(),
             map_prefix=map_id_prefix.get(),
             argv=sys.argv,
+            earlier_pools=inherited_generators.forks.pools,
         )
         with writing_to(self.folder):
             Path(self.folder, _PLAN).write_bytes(pickle.dumps(plan))
@@ -112,6 +115,7 @@ class FreshPool(MapPool):
     def serve(cls, folder: str) -> NoReturn:
         plan: _Plan = pickle.loads(Path(folder, _PLAN).read_bytes())
         sys.argv = plan.argv
+        inherited_generators.forks.pools = plan.earlier_pools
         for descriptor in plan.descriptors:
             os.set_inheritable(descriptor, False)
         MapPool.is_in_new_interpreter = True
@@ -126,6 +130,10 @@ class FreshPool(MapPool):
     def _load_function(self) -> None:
         try:
             self.function = Receiver(self.folder).function
+            # The script's variables arrive in a dict that belongs to no module.
+            inherited_generators.reseed_loaded(
+                getattr(getattr(self.function, "func", self.function), "__globals__", {})
+            )
         except BaseException:
             draft = Path(self.folder, f"{_LOAD_ERROR}.{os.getpid()}")
             draft.write_text(traceback.format_exc().rstrip(), errors="replace")

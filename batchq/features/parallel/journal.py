@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from functools import partial
 from io import FileIO
 from time import monotonic_ns
 from types import CoroutineType
@@ -21,8 +22,10 @@ from typing import TYPE_CHECKING, Any
 
 from batchq import context
 from batchq.errors import JobCancelled, JobTimeout
+from batchq.features.parallel import memmaps
+from batchq.features.parallel.input_files import call_and_stamp
 from batchq.features.parallel.pickles import Failure, WriteError, append, dump, load
-from batchq.system import descriptors, inherited_files
+from batchq.system import descriptors, inherited_files, inherited_generators
 from batchq.system.scoreboard import Slot
 from batchq.worker.caller import Caller
 
@@ -148,16 +151,18 @@ class GroupRunner:
     ) -> tuple[int, bytes]:
         enter(index)
         try:
-            result = self._call(load(data, self.folder, index, "item"), pid)
+            arguments = load(data, self.folder, index, "item")
             if self.saved is None:
-                return RESULT, dump(result, self.folder, index, "result")[0]
-            return RESULT, self.saved.save(name, result)
+                return RESULT, dump(self._call(arguments, pid), self.folder, index, "result")[0]
+            result, stamps = call_and_stamp(partial(self._call, arguments, pid), arguments)
+            return RESULT, self.saved.save(name, result, stamps)
         except (JobTimeout, JobCancelled, WriteError):
             raise
         except Exception as error:
             if descriptors.are_exhausted():
                 # The worker is replaced after this group.
                 self._deadline_ns = 0
+            memmaps.explain(error)
             if (failure := Failure.of(error)) is None:
                 raise
             return FAILURE, dump(failure, self.folder, index, "result")[0]
@@ -169,7 +174,8 @@ class GroupRunner:
             if type(result) is CoroutineType:
                 import asyncio
 
-                return asyncio.run(result)
+                result = asyncio.run(result)
+            inherited_generators.after_item()
             return result
         finally:
             if os.getpid() != pid:

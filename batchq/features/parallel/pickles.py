@@ -5,15 +5,12 @@ from __future__ import annotations
 import errno
 import os
 import pickle
-import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from batchq import log
 from batchq.client.failures import RemoteTraceback
 
 #: A larger pickle is cheaper in a file than in its group.
@@ -45,32 +42,6 @@ def append(descriptor: int, data: bytes, folder: str) -> None:
         raise WriteError.of(error.errno, folder) from None
     if written < len(data):
         raise WriteError.of(errno.ENOSPC, folder)
-
-
-def warn_if_writable_memmap(value: object) -> None:
-    """Check a value that is being pickled for a worker. Slices keep their mode, and copies in memory have none."""
-    memmap = getattr(sys.modules.get("numpy"), "memmap", None)
-    if memmap and issubclass(type(value), memmap) and getattr(value, "mode", None) in ("r+", "w+"):
-        _warn_once_of_memmap()
-
-
-@cache
-def _warn_once_of_memmap() -> None:
-    why = (
-        "The workers of batchq.map get a copy of a numpy.memmap, so their writes to it do not reach its file. "
-        'To write to the file, open it inside the function. If the function only reads it, open it with mode="r".'
-    )
-    log.event("warning", "memmap_copied", why=why)
-
-
-class CheckingPickler(pickle.Pickler):
-    """Makes ordinary pickles, and warns of memmaps at any depth."""
-
-    __slots__ = ()
-
-    def reducer_override(self, value: object) -> Any:
-        warn_if_writable_memmap(value)
-        return NotImplemented
 
 
 def pickle_parts(value: object, pickler: type[pickle.Pickler] = pickle.Pickler) -> list[Any]:

@@ -40,7 +40,7 @@ class MapPool(LocalPool):
         self.options = options
         self.app = App(max_attempts=1, history="off", timeout=options.timeout, max_rss_hard=options.max_rss_hard)
         self.app.producer.uses_project_settings = False
-        self.item_pickler = pickle.Pickler
+        self.item_pickler: type[pickle.Pickler] | None = None
         # A function often opens its output at its first call, and a map that fails kills its workers.
         self._adopt_outputs_once = cache(inherited_files.adopt_outputs)
         given = {"processes": options.processes, "keep_worker": options.keep_worker}

@@ -362,36 +362,6 @@ def test_mistakes_are_explained_at_the_call():
 
 
 @both_kinds
-def test_writable_memmap_in_an_item_is_reported_once(script):
-    require("numpy")
-    source = """
-    import numpy
-    output = numpy.memmap("output.bin", mode="w+", shape=4)
-    harmless = [numpy.memmap("output.bin", mode=mode) for mode in "rc"] + [output.copy(), output + 1]
-    print(*batchq.map(len, [harmless], processes=1))
-    print("writable", file=sys.stderr, flush=True)
-    for _ in range(2):
-        print(*batchq.map(len, [{"part": output[n:]} for n in range(3)], processes=1))
-    """
-    done = script(source)
-    assert done.stdout.splitlines() == ["4", "1 1 1", "1 1 1"]
-    assert [part.count("memmap_copied") for part in done.stderr.split("writable\n")] == [0, 1]
-
-
-@pytest.mark.parametrize(("preload", "written", "warnings"), [(True, 3, 0), (False, 0, 1)])
-def test_memmap_that_the_function_refers_to_is_written_or_reported(script, preload, written, warnings):
-    require("numpy")
-    source = f"""
-    import numpy
-    parts = numpy.split(numpy.memmap("output.bin", mode="w+", shape=3), 3)
-    list(batchq.map(lambda n: parts[n].fill(1), range(3), processes=1, preload={preload}))
-    print(sum(open("output.bin", "rb").read()))
-    """
-    done = script(source)
-    assert (int(done.stdout), done.stderr.count("memmap_copied")) == (written, warnings)
-
-
-@both_kinds
 def test_rows_of_itertuples_are_refused_with_advice_that_works(script):
     require("pandas")
     source = """
@@ -405,3 +375,101 @@ def test_rows_of_itertuples_are_refused_with_advice_that_works(script):
     print(*batchq.map(lambda row: 2 * row["price"], frame.to_dict("records"), processes=1))
     """
     assert script(source).stdout.splitlines() == ["True", "True", "2 4"]
+
+
+@both_kinds
+def test_write_to_a_copied_memmap_raises_in_any_item(script):
+    require("numpy")
+    source = """
+    import numpy
+    output = numpy.memmap("output.bin", mode="w+", shape=4)
+    def fill(item):
+        item["part"][0] = 7
+        return int(item["part"].sum())
+    parts = [output.copy(), output + 1, numpy.memmap("output.bin", mode="c"), output[2:]]
+    *sums, error = batchq.map(fill, [{"part": part} for part in parts], processes=1, return_exceptions=True)
+    print(sums, type(error).__name__, "open it inside the function" in error.__notes__[0])
+    print(*batchq.map(len, [output, output[::2]], processes=1))
+    """
+    assert script(source).stdout.splitlines() == ["[7, 10, 7] ValueError True", "4 2"]
+
+
+@pytest.mark.parametrize(("preload", "output"), [(True, "3 0"), (False, "0 3")])
+def test_memmap_that_the_function_refers_to_is_written_or_refused(script, preload, output):
+    require("numpy")
+    source = f"""
+    import numpy
+    parts = numpy.split(numpy.memmap("output.bin", mode="w+", shape=3), 3)
+    fill = lambda n: parts[n].fill(1)
+    errors = list(batchq.map(fill, range(3), processes=1, preload={preload}, return_exceptions=True))
+    print(sum(open("output.bin", "rb").read()), sum(isinstance(one, ValueError) for one in errors))
+    """
+    assert script(source).stdout.strip() == output
+
+
+#: Each of two items waits for the other, so they run in different workers.
+MEET = """
+def meet(name):
+    open(f"{name}-{os.getpid()}", "w").close()
+    while sum(one.startswith(f"{name}-") for one in os.listdir()) < 2:
+        time.sleep(0.01)
+"""
+
+
+@both_kinds
+def test_no_two_workers_or_maps_draw_the_same_numbers(script):
+    require("numpy")
+    source = """
+import random, numpy
+seeded, legacy, codes = numpy.random.default_rng(42), numpy.random.RandomState(42), random.Random(42)
+streams = {"unseeded": numpy.random.default_rng()}
+legacy.normal()
+def draw(name):
+    meet(name)
+    return seeded.spawn(1)[0].random(), seeded.random(), legacy.normal(), codes.random(), streams["unseeded"].random()
+rows = [row for name in "ab" for row in batchq.map(draw, [name] * 2, processes=2)]
+print([len(set(column)) for column in zip(*rows)])
+"""
+    assert script(MEET + source).stdout.strip() == "[4, 4, 4, 4, 4]"
+
+
+def test_one_worker_draws_the_numbers_of_a_plain_loop(script):
+    require("numpy")
+    source = """
+    import random, numpy
+    rng, codes = numpy.random.default_rng(42), random.Random(42)
+    draw = lambda _: (rng.random(), codes.random())
+    print(list(batchq.map(draw, range(5), processes=1)) == list(map(draw, range(5))))
+    """
+    assert script(source).stdout.strip() == "True"
+
+
+def test_seeded_generator_in_an_object_serves_only_one_worker(script):
+    require("numpy")
+    source = """
+import numpy
+agents = [{"rng": numpy.random.default_rng(seed)} for seed in range(2)]
+def draw(name, number):
+    meet(name)
+    return agents[number]["rng"].random()
+for name, numbers in (("a", [0, 1]), ("b", [0, 0])):
+    results = batchq.map(draw, [name] * 2, numbers, processes=2, return_exceptions=True)
+    print(*sorted(type(one).__name__ for one in results))
+"""
+    done = script(MEET + source)
+    assert done.stdout.splitlines() == ["float float", "ConfigError float"]
+    assert "fork_unsafe" not in done.stderr
+
+
+def test_resume_computes_an_item_again_after_its_file_has_changed(script, tmp_path):
+    source = """
+    def total(name):
+        print("computing", name)
+        return sum(map(int, open(f"{name}.txt")))
+    print(*batchq.map(total, "ab", processes=1, resume="run"))
+    """
+    (tmp_path / "a.txt").write_text("1\n2\n")
+    (tmp_path / "b.txt").write_text("3\n4\n")
+    script(source)
+    (tmp_path / "b.txt").write_text("3\n40\n")
+    assert script(source).stdout.splitlines() == ["computing b", "3 43"]

@@ -1,0 +1,143 @@
+"""The files on which a saved result depends: those that its item names, and those that its call opens for reading.
+
+A file that any call writes is an output, and does not count.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, lru_cache
+from itertools import islice
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+#: Code has its own digests, and the others are not data.
+_IGNORED_FOLDERS = (f"{sys.prefix}/lib", f"{sys.base_prefix}/lib", "/proc/", "/sys/")
+_IGNORED_SUFFIXES = (".py", ".pyc")
+#: The number of an item's values that may name a file.
+MAX_VALUES = 1000
+#: A larger file is compared by its size and time.
+MAX_DIGEST_BYTES = 256 << 20
+
+
+class Status(NamedTuple):
+    size: int
+    mtime_ns: int
+    #: Tools that copy or unpack files can keep the other time, but not this one.
+    ctime_ns: int
+
+
+class Stamp(NamedTuple):
+    """A version of an input file."""
+
+    size: int
+    mtime_ns: int
+    ctime_ns: int
+    digest: str
+    is_named_by_item: bool
+
+    @classmethod
+    def of(cls, path: str, status: Status, *, is_named: bool = False) -> Stamp:
+        digest = _digest(path, status) if _status_of(path) == status else ""
+        return cls(*status, digest, is_named)
+
+    def has_changed(self, path: str) -> bool:
+        """A copy has not changed. Nor has a file that is gone, because a program may move its finished inputs."""
+        now = _status_of(path)
+        if now is None or now == self[:3]:
+            return False
+        if self.digest:
+            return now.size != self.size or _digest(path, now) != self.digest
+        return now[:2] != self[:2]
+
+
+#: The stamps of a call's files, by path. An output has None.
+Stamps = dict[str, Stamp | None]
+
+#: The files that the running call has opened, with their status before it first read them. An output has None.
+_opened: dict[str, Status | None] = {}
+_is_recording = False
+
+
+def stamp_of(path: str) -> Stamp | None:
+    status = _status_of(path)
+    return None if status is None else Stamp.of(path, status)
+
+
+def _status_of(path: str) -> Status | None:
+    with suppress(OSError, ValueError):
+        # Most texts in items name no file, and this test is cheaper than an exception.
+        if os.access(path, os.F_OK) and stat.S_ISREG((status := os.stat(path)).st_mode):
+            return Status(status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    return None
+
+
+@lru_cache(1024)
+def _digest(path: str, status: Status) -> str:
+    with suppress(OSError):
+        if status.size <= MAX_DIGEST_BYTES:
+            with open(path, "rb") as file:
+                return hashlib.file_digest(file, "sha256").hexdigest()[:24]
+    return ""
+
+
+def call_and_stamp(call: Callable[[], Any], arguments: tuple[Any, ...]) -> tuple[Any, Stamps]:
+    """Return the result of an item's call, and the stamps of its files."""
+    global _is_recording
+    _listen()
+    named = {path: status for path in _texts_in(arguments) if (status := _status_of(path))}
+    _opened.clear()
+    _is_recording = True
+    try:
+        result = call()
+    finally:
+        _is_recording = False
+    stamps: Stamps = {}
+    for path, before in (named | _opened).items():
+        now = _status_of(path)
+        if now is None:
+            continue
+        # Native code or another program has written a named file that changes during the call.
+        is_output = before is None or named.get(path, now) != now
+        stamps[path] = None if before is None or is_output else Stamp.of(path, before, is_named=path in named)
+    return result, stamps
+
+
+def _texts_in(arguments: tuple[Any, ...]) -> list[str]:
+    """Native code opens files without an audit event, so any text in an item may be the name of one."""
+    values, texts = list(arguments), []
+    for value in values:
+        if isinstance(value, str | PurePath):
+            texts.append(str(value))
+        elif isinstance(value, list | tuple | dict):
+            values += islice(value.values() if isinstance(value, dict) else value, max(0, MAX_VALUES - len(values)))
+    return texts
+
+
+@cache
+def _listen() -> None:
+    """Python cannot remove the hook, and calls it for frequent events, such as each `id` of a `deepcopy`."""
+
+    def hook(event: str, details: tuple[Any, ...]) -> None:
+        if event in {"open", "sqlite3.connect"} and _is_recording:
+            # A database changes with the calls' own writes, so it counts as an output.
+            _record(details[0], is_written=event != "open" or bool(details[2] & os.O_ACCMODE))
+
+    sys.addaudithook(hook)
+
+
+def _record(file: object, *, is_written: bool) -> None:
+    if not isinstance(file, str | bytes | PurePath):
+        return
+    path = os.fsdecode(file)
+    if path.startswith(_IGNORED_FOLDERS):
+        return
+    if is_written:
+        _opened[path] = None
+    elif path not in _opened and not path.endswith(_IGNORED_SUFFIXES) and (status := _status_of(path)):
+        _opened[path] = status

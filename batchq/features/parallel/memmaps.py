@@ -1,0 +1,55 @@
+"""A worker gets a copy of a `numpy.memmap`, which is read-only because writes to it would not reach the file."""
+
+from __future__ import annotations
+
+import copyreg
+import pickle
+import sys
+from functools import cache
+from typing import Any
+
+_ADVICE = (
+    "The workers of batchq.map get a read-only copy of a numpy.memmap. To write to its file, open it inside the "
+    "function. For scratch work, call its copy()."
+)
+_has_loaded_one = False
+
+
+def reduce(value: Any) -> Any:
+    """For `reducer_override`. Slices keep their mode, and copies in memory have none."""
+    numpy = sys.modules.get("numpy")
+    if numpy and issubclass(type(value), numpy.memmap) and getattr(value, "mode", None) in ("r+", "w+"):
+        return _read_only, (numpy.asarray(value), type(value))
+    return NotImplemented
+
+
+def _read_only(array: Any, kind: type) -> Any:
+    global _has_loaded_one
+    _has_loaded_one = True
+    array.flags.writeable = False
+    return array.view(kind)
+
+
+def item_pickler() -> type[pickle.Pickler]:
+    """Return the fastest class that handles memmaps."""
+    memmap = getattr(sys.modules.get("numpy"), "memmap", None)
+    return pickle.Pickler if memmap is None else _pickler_for(memmap, len(copyreg.dispatch_table))
+
+
+@cache
+def _pickler_for(memmap: type, _registered: int) -> type[pickle.Pickler]:
+    def reduce_any(value: Any) -> Any:
+        reduced = reduce(value)
+        return value.__reduce_ex__(5) if reduced is NotImplemented else reduced
+
+    class Pickler(pickle.Pickler):
+        __slots__ = ()
+        # Unlike `reducer_override`, a table costs nothing for other objects.
+        dispatch_table = {**copyreg.dispatch_table, memmap: reduce_any}  # noqa: RUF012
+
+    return Pickler
+
+
+def explain(error: Exception) -> None:
+    if _has_loaded_one and isinstance(error, ValueError) and "read-only" in str(error):
+        error.add_note(_ADVICE)

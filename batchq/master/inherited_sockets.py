@@ -1,0 +1,95 @@
+"""The connections that a worker inherits. It never uses one, because it could read another process's reply."""
+
+from __future__ import annotations
+
+import gc
+import os
+import socket
+import stat
+import sys
+from collections.abc import Collection
+from contextlib import suppress
+
+from batchq.integrations import exits
+from batchq.system.heap import instances_of, with_subclasses
+
+#: These packages replace a connection that was closed while it was idle. requests and boto3 use urllib3, and httpx uses
+#: httpcore.
+_RECONNECTING = ("batchq.", "redis.", "valkey.", "urllib3.", "httpcore")
+
+
+def given_by_parent() -> set[int]:
+    """Return the descriptors of the connections that this process was started with. Call before importing the app."""
+    return set(filter(os.get_inheritable, _peers()))
+
+
+def obstacles(given: Collection[int]) -> list[str]:
+    """Name the connections whose owners may not work without them. Call before the master connects."""
+    if not _peers().keys() - given:
+        return []
+    # This closes the connections that nothing refers to any more.
+    gc.collect()
+    reconnecting = {one.fileno() for one in instances_of(*with_subclasses(socket.socket)) if _reconnects(one)}
+    harmless = {*given, *reconnecting, *_of_log_handlers()}
+    peers = {peer for fd, peer in _peers().items() if fd not in harmless}
+    # Workers reset the connections of a Manager's proxies.
+    return [f"a connection to {peer}" for peer in sorted(peers) if "/pymp-" not in peer]
+
+
+def disconnect() -> None:
+    """Replace each connection with one that the other side has closed. A library then reconnects or raises."""
+    closed, other_side = socket.socketpair()
+    other_side.close()
+    with closed:
+        closed.setblocking(False)
+        for fd in _peers().keys() - _of_log_handlers():
+            os.dup2(closed.fileno(), fd, inheritable=False)
+
+
+def _reconnects(connection: socket.socket) -> bool:
+    holders = gc.get_referrers(connection)
+    holders += gc.get_referrers(*(holder for holder in holders if type(holder) is dict))
+    modules = (str(base.__module__) for holder in holders for base in type(holder).__mro__)
+    return any(module.startswith(_RECONNECTING) for module in modules)
+
+
+def _of_log_handlers() -> set[int]:
+    """The standard handlers only write whole records, so processes can share their connections unless they use TLS."""
+    if (module := sys.modules.get("logging.handlers")) is None:
+        return set()
+    handlers = [one for one in exits.log_handlers() if isinstance(one, module.SocketHandler | module.SysLogHandler)]
+    values = (value for handler in handlers for value in vars(handler).values())
+    return {value.fileno() for value in values if type(value) is socket.socket}
+
+
+def _peers() -> dict[int, str]:
+    """Return the remote address of each of this process's stream sockets, by descriptor."""
+    try:
+        descriptors = [fd for fd in map(int, os.listdir("/dev/fd")) if fd > 2]
+    except OSError:
+        return {}
+    # With a default timeout, wrapping a descriptor would make it non-blocking.
+    timeout = socket.getdefaulttimeout()
+    socket.setdefaulttimeout(None)
+    try:
+        return {fd: peer for fd in descriptors if (peer := _peer(fd))}
+    finally:
+        socket.setdefaulttimeout(timeout)
+
+
+def _peer(fd: int) -> str | None:
+    with suppress(OSError):
+        if stat.S_ISSOCK(os.fstat(fd).st_mode) and not _is_output(fd):
+            with socket.socket(fileno=os.dup(fd)) as copy:
+                if copy.type == socket.SOCK_STREAM and (peer := copy.getpeername()):
+                    return f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else os.fsdecode(peer)
+    return None
+
+
+def _is_output(fd: int) -> bool:
+    """Under systemd, the standard streams and their copies are connections."""
+    for stream in (1, 2):
+        with suppress(OSError):
+            if os.path.sameopenfile(fd, stream):
+                return True
+    return False

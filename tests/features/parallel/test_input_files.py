@@ -1,0 +1,119 @@
+"""Saved results follow the files from which they were computed."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from batchq import ConfigError
+from batchq.features.parallel import input_files
+from batchq.features.parallel.saved_results import open_saved_results
+
+# The audit hook that this installs cannot be removed, and would slow the other tests of the default set.
+pytestmark = pytest.mark.gate
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("a", "b", "rates", "c.py"):
+        Path(name).write_text(name)
+
+
+def computed(function, items):
+    """Do a resumed map's work in this process, and return the items that had no result."""
+    found = []
+    with open_saved_results("run", abs) as saved:
+        for item in items:
+            if not saved.has(name := saved.name_of((item,))):
+                found.append(item)
+                saved.writer.save(name, *input_files.call_and_stamp(lambda item=item: function(item), (item,)))
+    return found
+
+
+def read(path):
+    return Path(path).read_text()
+
+
+def read_natively(path):
+    return subprocess.check_output(["cat", path])
+
+
+@pytest.mark.parametrize(
+    "function", [read, read_natively, lambda path: read(path) * 10_000], ids=["", "native", "large"]
+)
+@pytest.mark.parametrize("kind", [str, Path])
+def test_only_the_item_of_a_changed_file_is_computed_again(function, kind):
+    items = [kind("a"), kind("b"), kind("c.py")]
+    computed(function, items)
+    for item in items[1:]:
+        Path(item).write_text("changed")
+        assert computed(function, items) == [item]
+        assert computed(function, items) == []
+
+
+def test_change_that_keeps_the_size_and_the_time_is_found():
+    computed(read, "a")
+    status = os.stat("a")
+    while os.stat("a").st_ctime_ns == status.st_ctime_ns:
+        Path("a").write_text("z")
+        os.utime("a", ns=(status.st_atime_ns, status.st_mtime_ns))
+    assert computed(read, "a") == ["a"]
+
+
+def test_copied_or_removed_file_has_not_changed():
+    computed(read, "ab")
+    os.utime("a", (1, 1))
+    os.unlink("b")
+    assert computed(read, "ab") == []
+
+
+def test_large_file_is_compared_by_its_size_and_time(monkeypatch):
+    monkeypatch.setattr(input_files, "MAX_DIGEST_BYTES", 0)
+    computed(read, "ab")
+    os.utime("a", (1, 1))
+    os.chmod("b", 0o600)
+    assert computed(read, "ab") == ["a"]
+
+
+def test_file_that_is_edited_after_the_call_has_read_it_has_changed():
+    def read_during_edit(_):
+        text = read("rates")
+        subprocess.run("echo more >> rates", shell=True, check=True)
+        return text
+
+    computed(read_during_edit, [1])
+    assert computed(read_during_edit, [1]) == [1]
+
+
+def test_shared_file_is_part_of_the_function_until_its_change_is_accepted():
+    def convert(_):
+        return read("rates")
+
+    computed(convert, [1, 2])
+    for text in ("second", "third"):
+        Path("rates").write_text(text)
+        with pytest.raises(ConfigError, match="before a change to rates"):
+            computed(convert, [1, 2])
+        os.unlink("run/function.json")
+        assert computed(convert, [1, 2]) == []
+        os.utime("rates", (1, 1))
+        assert computed(convert, [1, 2]) == []
+
+
+def test_file_that_only_some_calls_write_is_an_output():
+    def check(item):
+        if item[0]:
+            with open(item[1], "a") as errors:
+                errors.write("bad")
+
+    items = [(False, "a"), (True, "a")]
+    computed(check, items)
+    assert computed(check, items) == []
+
+
+def test_item_may_have_cycles_and_texts_that_cannot_be_paths():
+    item = ["x" * 10_000, "\0", "\ud800", {"path": "a"}]
+    item.append(item)
+    assert list(input_files.call_and_stamp(lambda: None, (item,))[1]) == ["a"]
