@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, cast
 from batchq.core.attempt import Prepared
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.json import orjson
-from batchq.core.record import as_durable
+from batchq.core.record import NAMES_FIELD, as_durable, as_step
 from batchq.core.states import ResultCode
 from batchq.core.steps import Appended, JournalPart, NewSteps, stamp_entry
 from batchq.core.store import Store
@@ -35,6 +35,10 @@ class Snapshot(NamedTuple):
     @classmethod
     def of(cls, store: Store, job: Job) -> Snapshot:
         row: dict[str, Any] = {"job": job.job, "typed": job.typed, "args": job.args, "kwargs": job.kwargs}
+        if job._names:
+            row[NAMES_FIELD] = job._names
+        if job._reports_end:
+            row = orjson.loads(as_step(orjson.dumps(row)))
         policy = {name: value for name, value in (("group", job.group), ("sequence", job.sequence)) if value}
         row = {"t": job.enqueued_ms} | ({"policy": policy} if policy else {}) | row | job._schedule_fields
         now_ms, entries = store.steps(job.queue, job.id) if job.has_steps else (0, [])

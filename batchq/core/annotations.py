@@ -1,0 +1,66 @@
+"""Tells which kinds of types an annotation names, without loading msgspec or pydantic."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Mapping
+from datetime import date, time, timedelta
+from enum import Enum
+from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
+
+JSON_CLASSES = (str, int, float, bool, list, dict)
+#: The subclasses that an annotation can restore.
+STANDARD_DICTS = (Counter, OrderedDict, defaultdict)
+#: An attribute of each kind of class with fields.
+_FIELD_LISTS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
+
+
+def mentions(annotation: Any, matches: Callable[[Any], bool], depth: int = 0) -> bool:
+    if matches(annotation):
+        return True
+    if is_typeddict(annotation):
+        inner = tuple(get_type_hints(annotation).values())
+    else:
+        # A `type` statement and a NewType keep their target in an attribute.
+        targets = [getattr(annotation, name) for name in ("__value__", "__supertype__") if hasattr(annotation, name)]
+        inner = (*targets, *get_args(annotation))
+    return depth < 6 and any(mentions(one, matches, depth + 1) for one in inner)
+
+
+def is_beyond_json(annotation: Any) -> bool:
+    """Whether this is a type that JSON lacks, and that plain JSON can be converted to."""
+    kind = get_origin(annotation) or annotation
+    if not isinstance(kind, type):
+        return False
+    if issubclass(kind, Mapping) and get_args(annotation) and mentions(get_args(annotation)[0], _is_number):
+        return True
+    if kind in JSON_CLASSES:
+        return False
+    # These are slow to import, and most programs do not need them.
+    from decimal import Decimal
+    from pathlib import PurePath
+    from uuid import UUID
+
+    if issubclass(kind, (Decimal, UUID, date, time, timedelta, PurePath, Enum, tuple, set, frozenset)):
+        return True
+    if kind in STANDARD_DICTS or any(hasattr(kind, name) for name in _FIELD_LISTS):
+        return True
+    return hasattr(kind, "__get_pydantic_core_schema__") and not only_validates(kind)
+
+
+def _is_number(annotation: Any) -> bool:
+    return annotation is int or annotation is float
+
+
+def only_validates(kind: type) -> bool:
+    """Whether a class with a pydantic schema only checks plain values, as EmailStr does. Beanie's id has its own."""
+    if issubclass(kind, JSON_CLASSES):
+        return True
+    return all(getattr(kind, name) is getattr(object, name) for name in ("__new__", "__init__"))
+
+
+def needs_pydantic(annotation: Any) -> bool:
+    """Whether this is a type or a constraint that only pydantic applies."""
+    if hasattr(annotation, "__pydantic_validator__") or hasattr(annotation, "__get_pydantic_core_schema__"):
+        return True
+    return type(annotation).__module__.startswith(("pydantic", "annotated_types"))
