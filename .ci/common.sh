@@ -141,9 +141,9 @@ apt_install() {
   RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# programs: install the databases, the browser and promtool. Put $scratch/bin on PATH to use promtool.
+# programs: install the databases, the browser, nginx and promtool. Put $scratch/bin on PATH to use promtool.
 programs() {
-  apt_install postgresql mariadb-server-core pgbouncer chromium fonts-dejavu-core util-linux
+  apt_install postgresql mariadb-server-core pgbouncer chromium fonts-dejavu-core nginx-light util-linux
   [ ! -e "$scratch/bin/promtool" ] || return 0
   # Installing the whole package would add a service and the libraries of its web pages.
   apt_update

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import pkgutil
+import secrets
 import signal
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -16,8 +20,9 @@ from batchq.cli.ingress import listen_at
 from batchq.cli.loading import add_cwd_to_path, describe
 from batchq.cli.outbox import attach_outbox
 from batchq.cli.params import open_app, takes_store, whole
-from batchq.core.config import environment
+from batchq.core.config import environment, state_folder
 from batchq.errors import ConfigError
+from batchq.system.listening import is_loopback
 
 if TYPE_CHECKING:
     from batchq.dashboard import Dashboard
@@ -45,19 +50,23 @@ def dashboard(
 ) -> int:
     """Serve a web dashboard for queues, jobs, failures and workers.
 
-    It needs only the store. If an app is configured, the form that enqueues jobs lists its handlers. Access from
-    other machines requires --auth.
+    It needs only the store. If an app is configured, the form that enqueues jobs lists its handlers. Without --auth, it
+    prints an address with a token, which stays valid after a restart. Access from other machines requires --auth.
 
     \b
     batchq dashboard --port 8000
     """
     require_extra()
-    from batchq.dashboard import Dashboard, local_only
-    from batchq.dashboard.security import is_loopback
+    from batchq.dashboard import Dashboard
+    from batchq.dashboard.security import token_auth
 
     if auth is None and (allowed_hosts or not is_loopback(host)):
         raise click.UsageError("Access from other machines requires authentication. Add --auth USER:PASSWORD.")
-    authenticate = local_only if auth is None else _basic_auth(auth)
+    if auth is None:
+        token = _own_token()
+        authenticate, page = token_auth(token), f"?token={token}"
+    else:
+        authenticate, page = _basic_auth(auth), ""
     hook = None if redact is None else _load_hook(redact)
     with open_app(url, prefix, only_look=True, fallback=False, handlers=None if read_only else True) as app:
         if read_only and url is None:
@@ -66,7 +75,19 @@ def dashboard(
         # Opening the store reports an invalid URL, but does not connect.
         app.store.monitor()
         web = Dashboard(app, auth=authenticate, allowed_hosts=(host, *allowed_hosts), read_only=read_only, redact=hook)
-        return serve(web, host, port)
+        return serve(web, host, port, page)
+
+
+def _own_token() -> str:
+    """Keep the token in a private file if possible, so that bookmarks and open pages outlast a restart."""
+    token = secrets.token_hex(24)
+    with suppress(OSError, RuntimeError):
+        path = state_folder(environment()) / "dashboard-token"
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        with suppress(FileExistsError), open(path, "x", opener=partial(os.open, mode=0o600)) as file:
+            file.write(token)
+        token = path.read_text().strip() or token
+    return token
 
 
 def require_extra() -> None:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import base64
 import hmac
-import ipaddress
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
+from urllib.parse import quote
 
 from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import RedirectResponse
 
+from batchq.core.masking import digest
 from batchq.errors import ConfigError
+from batchq.system.listening import address_of, is_direct
 
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -23,28 +27,47 @@ HEADERS = {
 }
 
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]+)?")
-_PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
-
-
-def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        address = ipaddress.ip_address(text)
-    except ValueError:
-        return None
-    return getattr(address, "ipv4_mapped", None) or address
-
-
-def is_loopback(host: str) -> bool:
-    address = _address(host)
-    return address.is_loopback if address else host == "localhost"
+_COOKIE_AGE_S = 365 * 86_400
 
 
 def local_only(request: Any) -> bool:
-    """An `auth` callback that admits direct connections from this machine. Do not use it behind a reverse proxy."""
-    peer = request.META.get("REMOTE_ADDR") if hasattr(request, "META") else request.client and request.client.host
-    if not is_loopback(peer or ""):
-        return False
-    return not any(name in request.headers for name in _PROXY_HEADERS)
+    """An `auth` callback for development. It admits every user of this machine.
+
+    It refuses the requests of most reverse proxies, but cannot recognize all of them.
+    """
+    if hasattr(request, "META"):
+        peer, version = request.META.get("REMOTE_ADDR"), request.META.get("SERVER_PROTOCOL", "")
+    else:
+        peer, version = request.client and request.client.host, ""
+    return is_direct(peer, getattr(request, "scope", {}).get("http_version", version), request.headers)
+
+
+def token_auth(token: str) -> Callable[[Request], object]:
+    """Return an `auth` callback that admits a request with `?token=`, and that browser from then on."""
+    # All ports of a host share their cookies, and another user's dashboard has another token.
+    cookie = f"batchq-{digest(token)}"
+
+    def is_right(given: str) -> bool:
+        return hmac.compare_digest(given.encode(errors="replace"), token.encode())
+
+    def authenticate(request: Request) -> object:
+        path = request.scope["path"]
+        is_in_address = is_right(request.query_params.get("token", ""))
+        if is_in_address and "text/html" in request.headers.get("accept", ""):
+            # Keep the token out of the address bar and the page's links. A relative address suits any proxy.
+            query = request.url.remove_query_params("token").query
+            address = f"./{quote(path.rpartition('/')[2])}?{query}".removesuffix("?")
+            response = RedirectResponse(address, 303, HEADERS)
+            response.set_cookie(cookie, token, max_age=_COOKIE_AGE_S, httponly=True)
+            return response
+        if is_in_address or is_right(request.cookies.get(cookie, "")):
+            return True
+        # These are only counts, which `batchq metrics` also serves without a login.
+        if path == "/metrics" and local_only(request):
+            return True
+        raise HTTPException(403, "Open the address that `batchq dashboard` has printed, or start it with --auth.")
+
+    return authenticate
 
 
 def basic_auth(user: str, password: str) -> Callable[[Any], str]:
@@ -87,7 +110,7 @@ def allowed_host(text: str) -> str:
 def check_host(header: str, allowed: Collection[str]) -> None:
     """Refuse unknown host names. IP addresses are accepted, because DNS rebinding needs a name."""
     host = _host_name(header)
-    if not host or not (host == "localhost" or host in allowed or "*" in allowed or _address(host)):
+    if not host or not (host == "localhost" or host in allowed or "*" in allowed or address_of(host)):
         raise HTTPException(400, f"The host {host!r} is not allowed. Add it with --allowed-host or allowed_hosts.")
 
 

@@ -85,7 +85,7 @@ def test_envelopes_are_checked_unless_they_were_exported(run, here):
 def test_ingress_stores_an_event_for_an_unknown_handler_and_warns_once(caplog):
     app = App("memory:")
     app.job(name="receive")(print)
-    transport = httpx.ASGITransport(make_web(app, [make_source({}, {}, "the flags")]))
+    transport = httpx.ASGITransport(make_web(app, [make_source({"public": True}, {}, "the flags")]))
     client = httpx.AsyncClient(transport=transport, base_url="http://ingress")
     assert [asyncio.run(client.post("/q/default/recieve")).status_code for _ in range(2)] == [202, 202]
     assert caplog.text.count("did you mean receive?") == 1

@@ -114,6 +114,8 @@ def test_local_only_refuses_remote_and_forwarded_requests():
 
     assert [allows(peer) for peer in ("::1", "::ffff:127.0.0.1", "192.0.2.1", None)] == [True, True, False, False]
     assert not allows("127.0.0.1", (b"x-forwarded-for", b"192.0.2.1"))
+    assert not allows("127.0.0.1", (b"x-forwarded-proto", b"https"))
+    assert not local_only(Request({"type": "http", "client": ("::1", 1), "headers": [], "http_version": "1.0"}))
 
 
 @pytest.mark.parametrize(
@@ -136,7 +138,7 @@ def test_command_refuses_unsafe_options(option, message, capfd, monkeypatch):
 
 def test_command_listens_on_loopback_by_default(monkeypatch):
     hosts = []
-    monkeypatch.setattr("batchq.cli.dashboard.serve", lambda web, host, port: hosts.append(host) or 0)
+    monkeypatch.setattr("batchq.cli.dashboard.serve", lambda web, host, port, page: hosts.append(host) or 0)
     monkeypatch.setattr("batchq.log.setup", lambda *args, **kwargs: None)
     assert main(["dashboard", "--url=memory:"]) == 0
     assert hosts == ["127.0.0.1"]

@@ -223,7 +223,9 @@ class Reader:
 
     def _browse(self, url: str) -> None:
         """Follow each link by its text, and record the page under that text."""
-        with httpx.Client(trust_env=False, timeout=DEADLINE_S) as client:
+        with httpx.Client(
+            headers={"Accept": "text/html"}, follow_redirects=True, trust_env=False, timeout=DEADLINE_S
+        ) as client:
             page = client.get(url).raise_for_status()
             for text in self.page.clicks:
                 link = re.search(rf'href="([^"]+)"[^>]*>\s*{text}', page.text)

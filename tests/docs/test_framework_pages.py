@@ -153,7 +153,6 @@ def test_django_examples_form_a_working_project(tmp_path):
     require("django", "django_tasks")
     files = {
         "settings.py": DJANGO_SETTINGS + example("django.md", "settings.py").replace("...", '"shop"'),
-        "runner.py": example("django.md", "runner.py"),
         "shop/__init__.py": "",
         "shop/models.py": DJANGO_MODELS,
         "shop/tasks.py": example("django.md", "tasks.py"),

@@ -18,6 +18,7 @@ import pytest
 from tests.docs.pages import ROOT
 from tests.support.commands import environment
 from tests.support.dependencies import require, unavailable
+from tests.support.nginx import find_nginx
 from tests.support.postgres import cluster, find_programs
 from tests.support.servers import Server, die_with_parent, flavours, free_port
 from tests.support.waiting import DEADLINE_S, until
@@ -138,7 +139,7 @@ class Site:
         (self.folder / name).write_text(re.sub(pattern, text, (self.folder / name).read_text()))
 
     def serve(self):
-        nginx = shutil.which("nginx") or shutil.which("/usr/sbin/nginx") or unavailable("nginx is not installed")
+        nginx = find_nginx()
         inner, outer = str(free_port()), free_port()
         self.edit("nginx.conf", "8080", inner)
         (self.folder / "main.conf").write_text(NGINX.format(port=outer, pem=TLS / "server.pem"))

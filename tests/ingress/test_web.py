@@ -41,6 +41,12 @@ def test_event_becomes_a_job_with_its_raw_body(app: App) -> None:
     assert (base64.b64decode(job.kwargs["body"]), job.kwargs["base64"]) == (raw, True)
 
 
+@pytest.mark.parametrize("path", ["mail/*", "mail/send"])
+def test_final_slash_is_not_part_of_the_handlers_name(app: App, path: str) -> None:
+    response = web(app, path=path).post("/q/mail/send/", content=b"x", follow_redirects=False)
+    assert app.get(response.json()["id"]).job == "send"
+
+
 def test_event_gets_the_priority_of_its_handler(app: App) -> None:
     app.job(name="urgent", priority=5)(lambda body, headers: None)
     assert app.get(web(app).post("/q/mail/urgent", content=b"x").json()["id"]).priority == 5
@@ -92,6 +98,7 @@ def test_unavailable_store_gives_503_with_retry_after(app: App, monkeypatch: pyt
         ("[[source]]\nsignature = 'github'\n", "secrets"),
         ("[[source]]\nsignature = 'github'\nsecrets = ['env:NO_SUCH']\n", "NO_SUCH"),
         ("[[source]]\nrate = 'often'\n", "rate"),
+        ("[[source]]\ntokens = ['x']\n[[source]]\nhandshake = true\n", "source 2: Anybody .* public = true"),
         ("[other]\n", "source"),
         ("[[source", "TOML"),
     ],

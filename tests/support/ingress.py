@@ -10,4 +10,4 @@ from batchq.ingress.web import make_web
 
 
 def web(app: App, **source: object) -> TestClient:
-    return TestClient(make_web(app, [make_source(source, {"TOKEN": "t0ken"}, "a test")]))
+    return TestClient(make_web(app, [make_source({"public": True} | source, {"TOKEN": "t0ken"}, "a test")]))

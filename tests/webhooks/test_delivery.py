@@ -39,6 +39,16 @@ def test_delivery_is_signed_and_carries_the_job_id(receiver: Receiver) -> None:
         assert ref.result(timeout=1) == {"status": 200, "excerpt": '{"said": "/hook"}'}
 
 
+def test_idempotency_key_of_a_delivery_is_kept_but_not_one_for_all_deliveries(receiver: Receiver) -> None:
+    app = App("memory:")
+    deliver = register(app, secrets=[SECRET], private=True, headers={"Idempotency-Key": "shared"})
+    with app.testing(inline=True):
+        own = deliver.enqueue(receiver.url, {}, headers={"Idempotency-Key": "pay-7"})
+        plain = deliver.enqueue(receiver.url, {})
+    keys = [(got.headers["webhook-id"], got.headers["idempotency-key"]) for got in receiver.got]
+    assert keys == [(own.id, "pay-7"), (plain.id, plain.id)]
+
+
 @pytest.mark.parametrize(
     ("status", "state"),
     [

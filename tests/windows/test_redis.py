@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import re
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import psutil
 import pytest
 
 from batchq import App
+from batchq.core.config import state_folder
 from tests.support.servers import free_port
 from tests.support.waiting import DEADLINE_S, until
 
@@ -96,7 +98,9 @@ def test_dashboard_serves_its_pages(greet):
     ref = greet.enqueue("Zoë")
     ref.result(timeout=DEADLINE_S)
     with serving("dashboard") as get:
-        assert "default" in get("/")
+        get("/metrics")
+        token = (state_folder(os.environ) / "dashboard-token").read_text()
+        assert "default" in get(f"/?token={token}")
 
 
 def test_metrics_are_served(pool_url):
