@@ -8,9 +8,9 @@
 --              accepted   the jobs continue accepted work, so a full server takes them
 --       4..  each job's id, body and options
 --
--- Returns {'ok', known, duplicates, cancelled} as `insert.plan` describes them, or {'ok'} if all are empty. A repeated
--- call gets {'again', {}, duplicates, {}}. The refusals are {'late', position}, {'full', pending jobs}, {'over', batch}
--- and {'damaged', batch}.
+-- Returns {'ok', known, duplicates, cancelled, foreign} as `insert.plan` describes them, or {'ok'} if all are empty. A
+-- repeated call gets {'again', {}, duplicates, {}, {}}. The refusals are {'late', position}, {'full', pending jobs},
+-- {'over', batch} and {'damaged', batch}.
 local insert = require('insert')
 
 local sequence, keep_ms, call = ARGV[1], ARGV[2], ARGV[3] == '' and {} or cjson.decode(ARGV[3])
@@ -26,7 +26,7 @@ else
 end
 if is_repeated then
   -- Only a call with options has `remember_ms`, and only such a call can have duplicates.
-  return {'again', {}, call.remember_ms and require('duplicates').read(sequence) or {}, {}}
+  return {'again', {}, call.remember_ms and require('duplicates').read(sequence) or {}, {}, {}}
 end
 
 local plan, refusal = insert.plan(ARGV, 4, call)
@@ -38,6 +38,6 @@ redis.call('SET', K.mark, updated, 'PX', keep_ms)
 if call.forwarded then require('meta').add('forwarded', count) end
 if plan.duplicates and #plan.duplicates > 0 then
   require('duplicates').save(sequence, plan.duplicates, keep_ms)
-  return {'ok', plan.known, plan.duplicates, plan.cancelled}
+  return {'ok', plan.known, plan.duplicates, plan.cancelled, plan.foreign}
 end
-return #plan.known > 0 and {'ok', plan.known, {}, plan.cancelled or {}} or {'ok'}
+return #plan.known > 0 and {'ok', plan.known, {}, plan.cancelled or {}, plan.foreign or {}} or {'ok'}

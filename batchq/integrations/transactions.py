@@ -50,3 +50,11 @@ def editors_of(changes: AppTransaction) -> set[object]:
     if not isinstance(changes, sqlalchemy_transactions.Changes):
         return set()
     return changes.transaction.editors
+
+
+def may_have_edited(step: object, changes: AppTransaction) -> bool:
+    """Return whether a step that has just run may have added, edited or deleted objects in a transaction."""
+    editors = editors_of(changes)
+    if sqlalchemy_transactions.ANY_STEP in editors:
+        editors.add(step)
+    return step in editors

@@ -67,12 +67,12 @@ def sweep(
     return Sweep(expired, has_more, promoted.next_in_ms, promoted.is_left_to_others)
 
 
-def delete_old(store: Store, queue: str, *, dead_keep_ms: int, dead_limit: int) -> Iterator[int]:
+def delete_old(store: Store, queue: str, *, dead_keep_ms: int, dead_limit: int | None) -> Iterator[int]:
     """Delete expired results, and dead jobs and runs that are too old or too many. Yields the jobs of each slice."""
     now_ms = store.estimate_now_ms(queue)
     yield from _delete(store, queue, State.COMPLETED, now_ms)
     dead = 0
-    for deleted in _delete(store, queue, State.DEAD, now_ms - dead_keep_ms, dead_limit):
+    for deleted in _delete(store, queue, State.DEAD, now_ms - dead_keep_ms, inf if dead_limit is None else dead_limit):
         dead += deleted
         yield deleted
     if dead:
@@ -95,7 +95,9 @@ def _delete(store: Store, queue: str, state: State, cutoff_ms: int, keep: float 
         first, total = store.first_ended(queue, state, DELETE_LIMIT, last_kept)
         old = [job_id for n, (job_id, at_ms) in enumerate(first, kept) if at_ms <= cutoff_ms or total - n > keep]
         halted = _halting(store, queue, old) if state is State.DEAD else []
-        ids = [job_id for job_id in old if job_id not in halted]
+        held = store.hold_results(queue, old) if state is State.COMPLETED else []
+        spared = {*halted, *held}
+        ids = [job_id for job_id in old if job_id not in spared]
         ended_ms = dict(first)
         imports |= dead_rows.imports_of(store, queue, [job_id for job_id in ids if ended_ms[job_id] > cutoff_ms])
         imports = dead_rows.remember(store, imports)

@@ -17,7 +17,7 @@ EPHEMERAL = CONTAINER_LAYERS | {"tmpfs", "ramfs", "rootfs", "devtmpfs"}
 
 CONTAINER_REMEDY = (
     "mount a volume there in every container that uses it, or set BATCHQ_URL to a Redis server; to accept the loss "
-    "without this warning, set fallback_ephemeral = true"
+    "of its jobs, set fallback_ephemeral = true"
 )
 
 
@@ -53,6 +53,52 @@ def _is_temporary(root: str) -> bool:
 def spool_in_container(settings: Settings) -> Iterator[Mistake]:
     if problem := describe_container_spool(settings):
         yield Mistake("spool_in_container", None, f"The spool {problem}. To keep them, {CONTAINER_REMEDY}.")
+
+
+def refuse_default_in_container(settings: Settings) -> None:
+    """Raise ConfigError instead of creating a spool that nobody has chosen, and that is lost with its container."""
+    if not settings.uses_default_store or os.path.exists(os.path.join(settings.own_spool, "FORMAT")):
+        return
+    if problem := describe_container_spool(settings):
+        raise ConfigError(f"No store is configured, and the default spool {problem}. To keep them, {CONTAINER_REMEDY}.")
+
+
+def refuse_second_spool(settings: Settings, app_file: str | None) -> None:
+    """Raise ConfigError if jobs would go to a second spool, which no pool has served."""
+    for mistake in second_spool(settings, app_file):
+        from batchq.spool.disk.layout import Layout
+
+        # Only a pool creates the reserve.
+        if not os.path.isdir(Layout(settings.own_spool).reserve):
+            raise ConfigError(mistake.why)
+
+
+def second_spool(settings: Settings, app_file: str | None) -> Iterator[Mistake]:
+    """Report a relative path that leads to one spool from the working directory, and to another from the app's."""
+    path = settings.own_spool
+    if app_file is None or not settings.store_url.startswith("spool:") or os.path.isabs(path):
+        return
+    if settings.sources.get("url" if settings.url else "spool", "").startswith("-"):
+        # A flag is meant for the directory in which it is typed.
+        return
+    used = os.path.realpath(path)
+    for folder in _app_folders(app_file):
+        other = os.path.realpath(folder / path)
+        if other != used and os.path.isdir(os.path.join(other, "inbox")):
+            why = (
+                f"The spool's path is relative to the working directory, so this process uses {used}, and not "
+                f"{other}. A pool serves only one of them. Use an absolute path."
+            )
+            yield Mistake("second_spool", None, why)
+            return
+
+
+def _app_folders(app_file: str) -> Iterator[Path]:
+    """Yield the folder of the app's module, and those above it up to the root of its project."""
+    for folder in Path(app_file).absolute().parents:
+        yield folder
+        if folder.name != "src" and not os.path.exists(folder / "__init__.py"):
+            return
 
 
 def fault_of_location(path: str, *, ephemeral: bool) -> str:

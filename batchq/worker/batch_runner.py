@@ -9,11 +9,9 @@ from dataclasses import dataclass
 from batchq import context
 from batchq.core.attempt import Prepared
 from batchq.core.blobs import BlobError
-from batchq.core.mistakes import Mistake
-from batchq.core.registry import Registry
 from batchq.job import Completed, Outcome, Released
 from batchq.worker.arguments import Arguments, UnfitArguments
-from batchq.worker.batched import REORDERED, BatchCall
+from batchq.worker.batched import BatchCall
 from batchq.worker.caller import Caller
 from batchq.worker.classify import (
     cause_of,
@@ -24,7 +22,6 @@ from batchq.worker.recorder import Recorder
 
 @dataclass
 class BatchRunner:
-    _registry: Registry
     _arguments: Arguments
     _caller: Caller
     _builder: OutcomeBuilder
@@ -53,9 +50,7 @@ class BatchRunner:
         jobs = self._start_jobs(batch) if batch.jobs[0].pack is None else batch.jobs
         given = list(batch.started)
         results = variables.run(self._caller.call, jobs, [given], {})
-        batch.accept(results)
-        if results is not None and batch.is_reordered(given):
-            Mistake("list_reordered", jobs[0].spec.name, REORDERED).report(self._registry)
+        batch.accept(results, given)
 
     def _start_jobs(self, batch: BatchCall) -> list[Prepared]:
         """Load the arguments, and return the jobs that are still to be run."""

@@ -89,6 +89,9 @@ class OutcomeBuilder:
                 self.tracker_of(job).steps().finish()
             if result is not None:
                 job.scratch.result = excerpt(result)
+        if job.scratch.has_yielded:
+            # The handler has swallowed the exception, for example with `gather(return_exceptions=True)`.
+            return Released(job.claim)
         if job.keep_ms <= 0 and job.workflow is None:
             return completed_without_result(job.claim)
         try:

@@ -10,17 +10,15 @@
 local clock, record = require('clock'), require('record')
 local options = {}
 
--- The score in `given` of a job that is still stored.
-local NOT_ENDED = '9007199254740991'
-
-local function is_remembered(id, remember_ms)
-  local ended_ms = redis.call('ZSCORE', K.given, id)
-  return ended_ms and clock.ms - tonumber(ended_ms) < remember_ms
+-- Returns the score of an entry in `given`, unless it is too old.
+local function remembered(id, remember_ms)
+  local score = tonumber(redis.call('ZSCORE', K.given, id))
+  return score and clock.ms - score < remember_ms and score
 end
 
 -- Whether the job with this id was cancelled or purged before it ended, or is being cancelled.
 local function is_cancelled(id, is_stored, remember_ms)
-  if not is_stored then return is_remembered('\n' .. id, remember_ms) end
+  if not is_stored then return remembered('\n' .. id, remember_ms) end
   return require('notes').parse(redis.call('HGET', K.notes, id)).cancel
 end
 
@@ -33,15 +31,22 @@ local function read_jobs(plan, args, first, stored, call)
     decoded[text] = decoded[text] or cjson.decode(text)
     local given = decoded[text]
     if row and given.spare then id, row = given.spare, redis.call('HGET', K.rows, given.spare) end
-    if row or seen[id] or given.given and is_remembered(id, call.remember_ms) then
+    local code = given.given and require('given').code_of_body(body) or 0
+    local score = given.given and remembered(id, call.remember_ms)
+    if row or seen[id] or score then
       plan.known[#plan.known + 1] = n
-      if given.given and is_cancelled(id, row, call.remember_ms) then plan.cancelled[#plan.cancelled + 1] = n end
+      local holders_code = seen[id] or score and require('given').code_of_score(score) or 0
+      if code ~= 0 and holders_code ~= 0 and holders_code ~= code then
+        plan.foreign[#plan.foreign + 1] = n
+      elseif given.given and is_cancelled(id, row, call.remember_ms) then
+        plan.cancelled[#plan.cancelled + 1] = n
+      end
     else
       -- A job with a delay is always delayed first, even if the delay has passed since the call.
       local due_ms = given.delay and clock.after(given.delay, call.us) or (given.at or 0) > clock.ms and given.at
       if due_ms and due_ms > clock.MAX_MS then return nil, {'late', n} end
-      seen[id] = true
-      jobs[#jobs + 1] = {position = n, id = id, body = body, options = given, due_ms = due_ms}
+      seen[id] = code
+      jobs[#jobs + 1] = {position = n, id = id, body = body, options = given, due_ms = due_ms, code = code}
     end
   end
   return jobs
@@ -76,7 +81,7 @@ end
 -- Fills in `insert`'s plan, or returns a refusal. `stored` has the existing row of each id, or false.
 function options.plan(plan, args, first, stored, call)
   call.us = math.min(call.us or clock.us, clock.us)
-  plan.cancelled = {}
+  plan.cancelled, plan.foreign = {}, {}
   local jobs, refusal = read_jobs(plan, args, first, stored, call)
   if not jobs then return refusal end
   local with_policy = {}
@@ -152,7 +157,7 @@ function options.apply(plan)
   for _, job in ipairs(plan.jobs) do
     local given = job.options
     if given.priority then redis.call('HSET', K.priority, job.id, given.priority) end
-    if given.given then redis.call('ZADD', K.given, NOT_ENDED, job.id) end
+    if given.given then require('given').add(job.id, job.code) end
     if given.carried then restore_carried(job.id, given.carried) end
   end
   if plan.grouped or plan.sequenced then require('meta').enable_ordering() end

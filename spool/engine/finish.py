@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
+from batchq.core.dropped import HANDLER_CODES
 from batchq.core.store import RetentionPeriods
 from batchq.job import Completed
 from batchq.spool.engine import (
@@ -154,6 +155,7 @@ def _delete(tx: QueueTransaction, jobs: Sequence[JobColumns], in_use: _InUse, re
 
 
 def _remember(tx: QueueTransaction, jobs: Sequence[JobColumns], retention: RetentionPeriods, prefix: str = "") -> None:
-    """Keep the ids that callers supplied, so that they stay known for a while."""
-    if rows := [(tx.queue, prefix + job.id, tx.now + retention.remember_ms) for job in jobs if job.given]:
+    """Keep the ids that callers supplied, so that they stay known for a while. The time holds the handler's code."""
+    until_ms = tx.now + retention.remember_ms
+    if rows := [(tx.queue, prefix + job.id, until_ms - (job.given - 1) / HANDLER_CODES) for job in jobs if job.given]:
         tx.db.executemany(_REMEMBER, rows)

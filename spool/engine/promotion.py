@@ -82,6 +82,8 @@ def promote(
     unique.forget_starts(tx, tx.now - retention.remember_ms, _DELETE_LIMIT)
     cursor = expiry.delete_records(tx, cursor, tx.now - retention.batch_keep_ms)
     retained = records.past_retention(tx, _DELETE_LIMIT)
+    held = set(batches.hold_results(tx, [job.id for job in retained if job.batch], retention))
+    retained = [job for job in retained if job.id not in held]
     tx.counters["n_completed"] -= len(retained)
     finish.delete(tx, retained, retention)
     limiter.end_overrides(tx, _CHECK_LIMIT)

@@ -69,7 +69,7 @@ _ERRORS = sql("SELECT CAST(errors AS BLOB) FROM note WHERE seq=?")
 _SAVE_NOTE = sql("INSERT OR REPLACE INTO note(seq,reason,errors,result) VALUES(?,?,?,?)")
 
 #: A job to insert: its id, priority, due or ready time, whether the caller gave the id, its row and its batch or "".
-NewRecord = tuple[str, int, int, bool, bytes, str]
+NewRecord = tuple[str, int, int, int, bytes, str]
 
 
 def held_refs(tx: QueueTransaction, worker: str) -> list[JobColumns]:

@@ -248,7 +248,9 @@ def odd(db: sqlite3.Connection) -> Iterator[tuple[str, int]]:
         for _, name, kind, needed, _, key in db.execute(f"PRAGMA table_info({table})"):
             if kind in _KINDS:
                 nothing = "" if needed or key else ",'null'"
-                wrong.append(f'typeof("{name}") NOT IN ({_KINDS[kind]}{nothing})')
+                # The fraction of this time is the code of a handler.
+                fraction = ",'real'" if (table, name) == ("gone", "until") else ""
+                wrong.append(f'typeof("{name}") NOT IN ({_KINDS[kind]}{nothing}{fraction})')
         [[n]] = db.execute(full_scan(f"SELECT count(*) FROM {table} WHERE {' OR '.join(wrong) or '0'}"))
         if not n and table in _TEXTS:
             n = sum(not is_json(text) for (text,) in db.execute(_TEXTS[table]))

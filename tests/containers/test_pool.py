@@ -38,7 +38,7 @@ def test_killed_job_runs_again_in_the_restarted_container_or_in_a_new_one(host):
 
 
 def test_number_of_workers_follows_the_cpu_limit(host):
-    pools = [host.pool(f"--cpus={cpus}", network="none") for cpus in (0.5, 1.5)]
+    pools = [host.pool(host.volume(), f"--cpus={cpus}", network="none") for cpus in (0.5, 1.5)]
     assert [pool.wait_for("started")["processes"] for pool in pools] == [1, min(2, os.cpu_count())]
 
 

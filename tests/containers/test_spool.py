@@ -23,11 +23,17 @@ def test_new_volume_keeps_jobs_and_the_state_of_imports(host):
     assert findings_about_the_spool(pool) == []
 
 
-def test_spool_without_a_volume_is_reported_once_and_still_works(host):
-    web = host.web()
+def test_default_spool_without_a_volume_is_refused(host):
+    pool = host.start(network="none")
+    assert pool.wait() == 2
+    assert "own layer" in pool.log()
+
+
+def test_named_spool_without_a_volume_is_reported_once_and_still_works(host):
+    web = host.web(spool=f"{STATE}/spool")
     assert [web.post("nap", name) for name in "ab"] == [{"spooled": False}] * 2
     assert web.log().count("spool_in_container") == 1
-    pool = host.pool(network="none", processes=2)
+    pool = host.pool(network="none", processes=2, spool=f"{STATE}/spool")
     pool.enqueue("nap", "c")
     pool.wait_for("job_ended", name="c")
     assert len(pool.events("spool_in_container")) == 1

@@ -46,7 +46,7 @@ def test_defaults_match_the_documentation(project: Path) -> None:
     assert (settings.lease_ms, settings.grace_ms) == (15_000, 5_000)
     assert (settings.max_attempts, settings.max_crashes, settings.max_lost) == (5, 3, 10)
     assert (settings.result_keep_ms, settings.result_max_bytes) == (3_600_000, 65_536)
-    assert (settings.dead_keep_ms, settings.dead_limit) == (30 * 86_400_000, 100_000)
+    assert (settings.dead_keep_ms, settings.dead_limit) == (30 * 86_400_000, None)
     assert (settings.max_payload_bytes, settings.enqueue_timeout_ms) == (1 << 20, 1_000)
     assert (settings.socket_timeout_ms, settings.mark_ttl_ms) == (5_000, 7 * 86_400_000)
     assert (settings.remember_ms, settings.shutdown_timeout_ms) == (86_400_000, 25_000)

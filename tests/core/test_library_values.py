@@ -67,13 +67,11 @@ def test_refused_form_arrives_as_advised(form, annotation):
     assert send_as_advised(annotation, form) == {"status": "failed"}
 
 
-def test_form_keeps_its_lists_with_a_warning_unless_they_are_annotated(form, caplog):
+def test_form_is_refused_unless_its_lists_are_annotated(form):
     assert send(dict[str, list[str]], form) == {"status": ["failed"]}
-    assert reasons(caplog, "wrong_type") == []
-    assert send(dict, form) == send(Request, Request(form)).form == {"status": ["failed"]}
-    direct, nested = reasons(caplog, "wrong_type")
-    assert direct == nested
-    assert send(dict, follow(direct, form)) == {"status": "failed"}
+    assert send_as_advised(dict, form) == {"status": "failed"}
+    with pytest.raises(TypeError, match="would arrive in a list"):
+        send(Request, Request(form))
 
 
 def test_form_that_would_arrive_empty_is_refused():

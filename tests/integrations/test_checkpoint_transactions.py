@@ -240,6 +240,8 @@ def test_rollback_in_a_parallel_step_drops_only_steps_that_share_its_session(eng
         ("edit", True, True),
         ("edit", True, False),
         ("delete", False, True),
+        ("delete", True, True),
+        ("delete and flush", True, True),
         ("edit and flush", True, True),
         ("edit and flush", False, True),
     ],
@@ -261,14 +263,14 @@ def test_parallel_steps_that_change_objects_of_one_session_are_repeated_after_it
             has_begun.set()
             if failures:
                 await has_changed.wait()
-            if change == "edit and flush":
+            if change.endswith("flush"):
                 session.flush()
             may_return.set()
             await has_returned.wait()
 
         async def fast():
             await has_begun.wait()
-            if change == "delete":
+            if change.startswith("delete"):
                 session.delete(second)
             else:
                 second.number = 20
@@ -296,7 +298,7 @@ def test_parallel_steps_that_change_objects_of_one_session_are_repeated_after_it
     with app.testing() as harness:
         work.enqueue()
         harness.run_for(60)
-    assert rows(engine) == ([10] if change == "delete" else [10, 20])
+    assert rows(engine) == ([10] if change.startswith("delete") else [10, 20])
 
 
 @pytest.mark.parametrize(("loads_in_step", "end"), [(False, "commit"), (False, "rollback"), (True, "rollback")])

@@ -4,9 +4,10 @@ import json
 
 import pytest
 
-from batchq import App, Limit
+from batchq import App, ConfigError, Limit
 from batchq.client.overrides import declared_limiters, unused_overrides
 from batchq.core.app_checks import handler_mistakes
+from batchq.core.limits import limiters_for
 from batchq.core.overrides import Override
 
 ADDED_LIMIT = """
@@ -34,7 +35,7 @@ def warnings_of(app):
         ({"rate": "10000/d"}, 'write rate="1000/8640s"'),
         ({"limits": [Limit("2000/2m", key=str)]}, "at most 1,000 jobs in each 1m"),
         ({"batch": 50, "limit": 1}, "at most 1 job in each call"),
-        ({"batch": 50, "limits": [Limit(limit=60), Limit(limit=10)]}, "at most 10 jobs in each call"),
+        ({"batch": 50, "limits": [Limit(limit=60), Limit(limit=10, name="few")]}, "at most 10 jobs in each call"),
     ],
 )
 def test_misleading_limit_is_reported(options, text):
@@ -66,7 +67,7 @@ def test_limits_of_a_queue_are_reported():
 
 def test_override_is_reported_only_if_known_code_lacks_its_limit(store, clock):
     def declared(*limits):
-        return declared_limiters(an_app(limit=5, key=str, limits=limits).registry)
+        return declared_limiters(an_app(rate="5/s", key=str, limits=limits).registry)
 
     for name in ("deliver:host", "deliver", "queue default"):
         store.override("default", name, Override(limit=1), name.partition(":")[0], 1000)
@@ -92,3 +93,18 @@ def test_start_check_and_limits_report_a_lapsed_override(run, here, redis_server
     events = {line["event"]: line.get("why") for line in map(json.loads, pool.err.splitlines())}
     assert events["override_unused"] in run("limits", env=env).err
     assert run("check", "--json", env=env).json["warnings"] == [events["rate_split"], events["override_unused"]]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        lambda name: {"limit": 1, "key": str, "limits": [Limit(rate="50/s", name=name)]},
+        lambda name: {"limits": [Limit(rate="50/s", name=name), Limit(limit=1, key=str)]},
+    ],
+)
+def test_unnamed_limit_cannot_rename_a_lock(options):
+    with pytest.raises(ConfigError, match="a name"):
+        App().job(name="sync", **options(""))(print)
+    app = App()
+    app.job(name="sync", **options("api"))(print)
+    assert limiters_for(app.registry.get("sync").limits, "sync", "w1", [7], {})[1].name == "sync:7"

@@ -5,7 +5,7 @@ import runpy
 
 import pytest
 
-from batchq import App
+from batchq import App, ConfigError
 from batchq.admin.checks.spool import check_spool
 from batchq.client.waits import explain_waits
 from batchq.stores.factory import open_drain
@@ -48,15 +48,22 @@ def test_check_and_start_explain_the_app(run, here, redis_server, prefix, preloa
 
 
 @pytest.mark.parametrize("module", ["tasks.py", "src/shop/__init__.py"])
-def test_a_relative_path_to_a_second_spool_is_reported(tmp_path, here, module, monkeypatch, caplog):
+def test_a_second_spool_is_refused_unless_a_pool_has_served_it(run, tmp_path, here, module, monkeypatch, caplog):
     path = here / module
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text('from batchq import App\nwith App(spool="var/spool") as app:\n    app.enqueue("send")')
-    for folder, warnings in (here, 0), (here, 0), (tmp_path, 1), (tmp_path, 1), (here, 0):
-        caplog.clear()
-        monkeypatch.chdir(folder)
+    monkeypatch.chdir(here)
+    for _ in range(2):
         runpy.run_path(str(path))
-        assert len(reasons(caplog, "second_spool")) == warnings
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match="Use an absolute path"):
+        runpy.run_path(str(path))
+    assert not (tmp_path / "var").exists()
+
+    (here / "idle.py").write_text("from batchq import App\napp = App()\napp.job(name='send')(print)")
+    run("start", "idle:app", "-n", "1", "--burst", "--url", f"spool:{tmp_path}/var/spool").ended(0)
+    runpy.run_path(str(path))
+    assert len(reasons(caplog, "second_spool")) == 1
 
 
 @pytest.mark.parametrize("has_moved", [False, True])

@@ -5,7 +5,7 @@ import tempfile
 
 import pytest
 
-from batchq import App, StoreUnavailable
+from batchq import App, ConfigError, StoreUnavailable
 from batchq.admin.checks.spool import check_spool
 from batchq.spool.disk import fs
 from tests.support.servers import free_port
@@ -54,6 +54,20 @@ def test_lasting_temporary_or_accepted_spool_is_not_reported(container, logged, 
         app.enqueue("work")
         assert problems(app) == []
     assert logged("spool_in_container") == []
+
+
+def test_default_spool_is_not_created_in_a_containers_layer(container, monkeypatch):
+    monkeypatch.delenv("BATCHQ_SPOOL", raising=False)
+    monkeypatch.setenv("XDG_STATE_HOME", str(container / "state"))
+    with App() as app:
+        with pytest.raises(ConfigError, match=r"own layer.*BATCHQ_URL.*fallback_ephemeral"):
+            app.enqueue("work")
+        with app.testing():
+            app.enqueue("work")
+    assert not (container / "state").exists()
+    for settings in {"fallback_ephemeral": True}, {}:
+        with App(**settings) as app:
+            assert app.enqueue("work").created
 
 
 def test_tests_and_readers_do_not_report_the_spool(container, logged):

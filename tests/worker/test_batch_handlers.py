@@ -19,7 +19,6 @@ from batchq.testing import Harness, Ran
 from batchq.worker.batched import gather
 from batchq.worker.runner import Runner
 from tests.support.dependencies import require
-from tests.support.logs import reasons
 
 calls: list[list[int]] = []
 
@@ -353,10 +352,22 @@ def test_job_that_crashed_before_runs_alone() -> None:
     assert group == [first]
 
 
-@pytest.mark.filterwarnings("ignore:.*reordered its list")
 @pytest.mark.parametrize(
-    ("change", "results", "warnings"), [(list.reverse, [1, 2], 1), (list.reverse, None, 0), (list.clear, [1, 2], 0)]
+    ("change", "results", "state"),
+    [
+        (list.reverse, [1, 2], "dead"),
+        (list.reverse, [ValueError(), None], "dead"),
+        (list.reverse, [None, None], "completed"),
+        (list.reverse, None, "completed"),
+        (list.clear, [1, 2], "completed"),
+    ],
 )
-def test_results_for_a_reordered_list_are_reported(run, caplog, change, results, warnings):
-    run(lambda jobs: change(jobs) or results, [1, 2])
-    assert len(reasons(caplog, "list_reordered")) == warnings
+def test_different_results_for_a_reordered_list_are_refused(change, results, state):
+    app = App("memory:")
+    save = app.job(name="save", batch=2, result=True)(lambda jobs: change(jobs) or results)
+    with app.testing(raises=False) as jobs:
+        refs = [save.enqueue(n) for n in (1, 2)]
+        jobs.run_for("1m")
+        for job in (ref.get() for ref in refs):
+            assert job.state == state
+            assert state == "completed" or "job.done(result)" in job.errors[0]["error"]

@@ -74,7 +74,7 @@ def test_current_job_is_still_a_picklable_tuple(app):
     assert result_of(app, work) == [8, True]
 
 
-@pytest.mark.parametrize("kind", ["plain", "awaited", "grouped"])
+@pytest.mark.parametrize("kind", ["plain", "awaited", "grouped", "swallowed"])
 def test_ten_stops_cost_no_attempt_and_skip_no_item(app, kind):
     items = []
 
@@ -95,6 +95,9 @@ def test_ten_stops_cost_no_attempt_and_skip_no_item(app, kind):
     async def grouped():
         async with asyncio.TaskGroup() as group:
             group.create_task(awaited())
+
+    async def swallowed():
+        await asyncio.gather(awaited(), return_exceptions=True)
 
     with app.testing() as harness:
         harness.yield_at_checkpoints = True

@@ -10,7 +10,7 @@ from batchq.core.schedule import MISSING, Changed, ScheduleChange
 from batchq.core.states import ResultCode
 from batchq.stores.redis import codec
 from batchq.stores.redis.reads import RedisReads
-from batchq.stores.redis.scripts import Arg, own_keys
+from batchq.stores.redis.scripts import Arg
 
 
 class RedisSchedules(RedisReads):
@@ -26,7 +26,7 @@ class RedisSchedules(RedisReads):
         results = []
         for chunk in chunked(changes, _size):
             argv = [self._retention.remember_ms, *(arg for change in chunk for arg in _arguments(change))]
-            reply = self._redis.run_script("schedule", own_keys(queue), argv)
+            reply = self._redis.run_script("schedule", queue, argv)
             codec.raise_refusal(queue, [change.job for change in chunk if change.job], reply)
             flat = reply[1]
             for change, code, stored in zip(chunk, codec.read_codes(flat[::2]), flat[1::2], strict=True):

@@ -153,5 +153,7 @@ def build_job(options, args, now_ms, use):
     checked = call_options(checked, check_options(given))
     if use:
         check_use(checked, use, "send")
-    job = JobBuilder("send", checked).build(args, {}, checked.job_id, 1 << 20)
+    # Some calls reuse an id under another handler. Unique keys belong to a handler, so those calls keep theirs.
+    handler = "ship" if checked.job_id and args[0] % 3 == 0 and "unique" not in options else "send"
+    job = JobBuilder(handler, checked).build(args, {}, checked.job_id, 1 << 20)
     return job._replace(id=checked.job_id or f"j{args[0]}", row=as_step(job.row) if use == "step" else job.row)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from batchq.core.batch import NewBatch
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.record import callback_start, features_of, pack_row, parse_row
+from batchq.core.record import callback_start, features_of, new_job_handler, pack_row, parse_row
 from batchq.core.schedule import ScheduleChange
 from batchq.core.states import COUNTED, State
 from batchq.core.store import RetentionPeriods
@@ -205,6 +205,11 @@ class Simulation:
         else:
             assert results.codes == ["ok" if kind == "new" else "known" for kind, _ in decisions]
             assert results.holders == {job.id: one for job, (_, one) in zip(jobs, decisions, strict=True) if one}
+            known = [job for job, (kind, _) in zip(jobs, decisions, strict=True) if kind == "known" and job.given]
+            pairs = [(job.id, new_job_handler(job.row)) for job in known]
+            assert list(results.foreign) == [
+                (one, name) for one, name in pairs if name != self.model.handler_of_id[one]
+            ]
         return None
 
     def accept(self, calls, key):

@@ -1,4 +1,4 @@
-"""Batches that outlast their results."""
+"""How long a batch's results last."""
 
 import asyncio
 
@@ -29,27 +29,6 @@ READERS = {
     "results": lambda batch, timeout: list(batch.results(timeout)),
     "aresults": lambda batch, timeout: asyncio.run(collect(batch.aresults(timeout))),
 }
-WAITS = {
-    "wait": lambda batch, timeout: batch.wait(timeout),
-    "await_finished": lambda batch, timeout: asyncio.run(batch.await_finished(timeout)),
-}
-
-
-@pytest.mark.parametrize("call", READERS | WAITS)
-def test_waiting_caller_is_warned_once_when_the_first_result_expires(caplog, call):
-    with app.testing():
-        batch = slow_batch("30s")
-        for timeout, warnings in (20, 0), (80, 1), (20, 1):
-            with pytest.raises(TimeoutError):
-                (READERS | WAITS)[call](batch, timeout)
-            assert caplog.text.count("1 of 1 results are missing") == warnings
-    assert "Add the time for the 1 unfinished job." in caplog.text
-
-
-def test_wait_does_not_warn_of_jobs_that_keep_no_result(caplog):
-    with app.testing():
-        assert slow_batch(False).wait().completed == 2
-    assert "results_missing" not in caplog.text
 
 
 @pytest.mark.parametrize("call", READERS)
@@ -59,3 +38,15 @@ def test_error_names_a_duration_that_would_have_been_enough(call):
         jobs.run_for("60h")
         with pytest.raises(ResultGone, match=r"1 of 2 results are missing.*result='3d'"):
             READERS[call](batch, None)
+
+
+@pytest.mark.parametrize("result", [True, "30s"])
+def test_results_last_until_an_hour_after_their_batch(result):
+    with app.testing() as jobs:
+        with app.batch() as batch:
+            for hours in range(4):
+                echo.options(result=result, delay=hours * 3600).enqueue(hours)
+        jobs.run_for("235m")
+        assert sorted(value for _, value in batch.results()) == [0, 1, 2, 3]
+        jobs.run_for("2h")
+        assert list(app.jobs(state="completed")) == []

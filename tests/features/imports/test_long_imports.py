@@ -7,8 +7,6 @@ import pytest
 
 from batchq import App
 from batchq.core.clock import SYSTEM
-from batchq.core.states import State
-from batchq.job import Completed
 from tests.features.imports.helpers import OPTIONS, load, ndjson, work
 from tests.support.imports import interrupt, on
 
@@ -167,28 +165,12 @@ def test_results_say_how_many_have_expired(tmp_path, caplog, is_async):
         assert len(list(imported.results().rows)) == 2
         assert "results_missing" not in caplog.text
         jobs.run_for("1h")
+        assert len(list(imported.results().rows)) == 3
+        jobs.run_for("1h")
         table = asyncio.run(imported.aresults()) if is_async else imported.results()
-        assert next(table.rows)[-1] == "2"
-    assert "1 of 3 results are missing" in caplog.text
-    assert "result='3h'" in caplog.text
-
-
-@pytest.mark.parametrize("command", ["import", "imports"])
-def test_follow_warns_of_missing_results_while_rows_wait(place, monkeypatch, command):
-    args = (place.write("in.csv", "id,qty\n1,1\n2,1\n"), *OPTIONS)
-    import_id = place.imported(*args)["import"]
-    place.store.register("default", "w", 60_000)
-    first, second = place.store.claim("default", "w", 2, 0).claims
-    place.store.acknowledge("default", "w", [Completed(first, b"1", 1)])
-    place.store.purge("default", State.COMPLETED, [first.id])
-    monkeypatch.setattr("batchq.features.batches.missing_results.CHECK_S", 0)
-    monkeypatch.setattr("batchq.cli.import_.wait.POLL_S", 0)
-    monkeypatch.setattr(
-        "batchq.client.diagnosis.Diagnosis.warn_if_due",
-        lambda _: place.store.acknowledge("default", "w", [Completed(second, b"2", 3_600_000)]),
-    )
-    done = place.run(command, *(args if command == "import" else [import_id]), "--follow", "--results", "out.csv")
-    done.ended(0, "1 of 1 results are missing", "1 of 2 results are missing", "result='1h'")
+        assert next(table.rows)[-1] == "3"
+    assert "2 of 3 results are missing" in caplog.text
+    assert "result='4h'" in caplog.text
 
 
 @pytest.mark.parametrize("earlier", [["1,bad"], ["x,ok", "1,bad"]], ids=["dead row", "dead correction"])

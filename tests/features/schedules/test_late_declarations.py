@@ -1,4 +1,4 @@
-"""`app.schedule` warns in a request or a job, and nowhere else."""
+"""`app.schedule` is refused in a request or a job, and nowhere else."""
 
 import asyncio
 import subprocess
@@ -7,13 +7,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from batchq import App
+from batchq import App, ConfigError
 from tests.support.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.filterwarnings("error:app.schedule")
-
 DJANGO_PROJECT = """
-import asyncio, warnings
+import asyncio
 import django, httpx
 from django.apps import AppConfig
 from django.conf import settings
@@ -22,14 +20,16 @@ from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.test import SimpleTestCase
 from django.urls import path
-from batchq import App
+from batchq import App, ConfigError
 
 app = App("memory:")
 
 def declare(name):
-    with warnings.catch_warnings(record=True, action="always") as caught:
+    try:
         app.schedule(app.call("send"), name=name, every=60)
-    print(name, len(caught))
+        print(name, 0)
+    except ConfigError:
+        print(name, 1)
     return HttpResponse()
 
 class Config(AppConfig):
@@ -70,30 +70,29 @@ def declare(app):
     return "declared"
 
 
-def warns():
-    return pytest.warns(RuntimeWarning, match="save_schedule")
+def refused():
+    return pytest.raises(ConfigError, match="save_schedule")
 
 
-def test_declaring_in_a_job_warns(app):
-    job = app.job(name="declare")(lambda: declare(app))
-    with app.testing(inline=True), warns() as caught:
-        job.enqueue()
-    assert caught[0].filename == __file__
+def test_declaring_in_a_job_is_refused(app):
+    job = app.job(name="declare", max_attempts=1)(lambda: declare(app))
+    with app.testing(inline=True):
+        assert "save_schedule" in job.enqueue().get().errors[0]["error"]
 
 
 def test_a_request_may_import_or_create_the_app(app):
     def view(environ, start_response):
         exec("declare(app)", {"__name__": "tasks", "declare": declare, "app": app})
         declare(App("memory:"))
-        with warns():
+        with refused():
             declare(app)
 
     view({}, None)
-    assert len(app.registry.schedules) == 2
+    assert len(app.registry.schedules) == 1
 
 
 @pytest.mark.gate
-def test_fastapi_views_warn_but_startup_code_does_not(app):
+def test_fastapi_views_are_refused_but_startup_code_is_not(app):
     fastapi, httpx, anyio = map(pytest.importorskip, ("fastapi", "httpx", "anyio"))
     testclient = pytest.importorskip("fastapi.testclient")
 
@@ -111,13 +110,13 @@ def test_fastapi_views_warn_but_startup_code_does_not(app):
     with testclient.TestClient(site):
         anyio.run(declare_async)
     for kind in ("sync", "async"):
-        with warns():
+        with refused():
             asyncio.run(httpx.AsyncClient(transport=httpx.ASGITransport(site)).get(f"http://site/{kind}"))
-    assert len(app.registry.schedules) == 4
+    assert len(app.registry.schedules) == 2
 
 
 @pytest.mark.process
-def test_django_views_warn_but_ready_and_tests_do_not():
+def test_django_views_are_refused_but_ready_and_tests_are_not():
     pytest.importorskip("django")
     pytest.importorskip("httpx")
     out = subprocess.check_output([sys.executable, "-c", DJANGO_PROJECT], text=True, timeout=DEADLINE_S)

@@ -1,6 +1,8 @@
 """A step that has run is always saved, whatever it returns."""
 
+import logging
 import uuid
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
@@ -14,7 +16,6 @@ from batchq import App, State, current_job
 from batchq.core.steps import MAX_STEP_BYTES
 from batchq.features.steps.attempt import BLOB_TRIES
 from batchq.features.steps.journal import WITH_CLASSES
-from tests.support.logs import reasons
 
 
 @dataclass
@@ -178,17 +179,24 @@ def test_a_placeholder_is_an_instance_of_its_results_class(app, harness, caplog,
     [[Declined()], {"key": Declined()}, Rows(), type("Local", (), {})()],
     ids=["list", "dict", "sized", "local"],
 )
-def test_a_type_test_that_a_placeholder_cannot_answer_is_logged_once(app, harness, caplog, value):
-    (_, replayed), _ = first_run_and_replay(app, harness, lambda: value)
-    assert not caplog.records
-    assert [isinstance(replayed, kind) for kind in (type(value), Point)] == [False, False]
-    [why] = reasons(caplog, "step_type_unknown")
-    assert "'load'" in why
+@pytest.mark.parametrize("kind", [list, Mapping])
+def test_a_type_test_that_a_placeholder_cannot_answer_ends_the_job(app, harness, calls, value, kind):
+    @app.job(durable=True)
+    def load():
+        rows = current_job().step("fetch", lambda: value)
+        logging.getLogger("shop").warning("fetched %r", rows)
+        calls.append("logged")
+        calls.append(isinstance(rows, kind))
+
+    harness.raises = False
+    ref = load.enqueue()
+    harness.run_pending()
+    assert (calls, ref.get().state) == (["logged"], "dead")
+    assert "--from-step 'fetch'" in ref.get().errors[0]["error"]
 
 
-def test_a_placeholder_that_was_stored_without_its_class_is_replayed(app, harness, caplog, monkeypatch):
+def test_a_placeholder_that_was_stored_without_its_class_is_replayed(app, harness, monkeypatch):
     stored = WITH_CLASSES + b'["not saved","why","<not saved>"]'
     monkeypatch.setattr("batchq.features.steps.values.not_saved", lambda why, kind: stored)
     (_, replayed), _ = first_run_and_replay(app, harness, Declined)
-    assert not isinstance(replayed, Declined)
-    assert len(reasons(caplog, "step_type_unknown")) == 1
+    assert type(replayed).__name__ == "UnsavedResult"
