@@ -12,7 +12,7 @@ good unless the receiver always fails on it. A cell passes if, with the breaker:
 circuits/verdict.py lists the cells that are known to fail. The exit code is 1 if another cell fails, or if one of those
 exceeds its ceilings.
 
-A further column shows each webhook cell with the breaker and the statuses of `defaults="0.16"`. It has no verdict.
+A further column shows each webhook cell with the defaults of `webhooks.register`. It has no verdict.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def run_cell(cell: str, seed: int) -> str:
     without = simulate(cell, Options.NO_BREAKER, seed=seed)
     recommended = "-"
     if "/plain-" not in cell:
-        recommended = describe(simulate(cell, Options.RECOMMENDED, seed=seed))
+        recommended = describe(simulate(cell, Options.WEBHOOK_DEFAULTS, seed=seed))
     if too_high := faults(cell, result, without):
         verdict = "FAILS"
     elif too_high := faults(cell, result, without, accept_known=False):

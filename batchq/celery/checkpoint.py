@@ -85,7 +85,7 @@ class TaskCheckpoint:
     def save(self, token: int, *, now: bool = True, total_of: str | None = None) -> EnqueuedTotal | None:
         """Save the task's checkpoint.
 
-        With `now`, raises Yielded if this worker has lost the job. batchq 0.3.0 reads the first three keys.
+        With `now`, raises Yielded if this worker has lost the job.
         """
         cursor = {
             "token": 0 if self.retry_due is None else token,

@@ -136,19 +136,19 @@ class Inspection:
             tasks: dict[str, object] = {
                 name: SimpleNamespace(name=name, **values) for name, values in _tasks_of(pools).items()
             }
-            if not tasks or not {*(taskinfoitems or ())} <= {"name", *control.DEFAULT_TASK_INFO_ITEMS}:
+            if not {*(taskinfoitems or ())} <= {"name", *control.DEFAULT_TASK_INFO_ITEMS}:
                 tasks = self._own_tasks(tasks)
             return control.registered(SimpleNamespace(app=SimpleNamespace(tasks=tasks)), taskinfoitems, builtins)
 
         return reply
 
     def _own_tasks(self, names: Iterable[str]) -> dict[str, object]:
-        """Return the caller's tasks with these names, or all of them for a pool of 0.3.0, which reports none."""
+        """Return the caller's tasks with these names."""
         self._celery.loader.import_default_modules()
         tasks = self._celery.tasks
         if missing := sorted(set(names) - tasks.keys()):
             raise ConfigError(f"These attributes are read from the caller's app, which has no task {missing[0]}.")
-        return {name: tasks[name] for name in names or tasks}
+        return {name: tasks[name] for name in names}
 
     # -- tasks
 

@@ -1,11 +1,10 @@
 """Rates with a `cost`, with the real worker session, in `app.testing()`."""
 
-import pickle
 from decimal import Decimal
 
 import pytest
 
-from batchq import App, Breaker, ConfigError, Dead, Limit
+from batchq import App, ConfigError, Dead, Limit
 
 
 @pytest.fixture
@@ -107,11 +106,3 @@ def test_override_warns_if_its_rate_counts_jobs_and_the_handler_has_costs(app, c
     app.job(name="keyed", limits=[Limit(rate="90000/m", key=str, cost=int)])(lambda tokens: None)
     app.set_limit(name, rate="5000/m")
     assert ("counts jobs, not their costs" in caplog.text) is has_warning
-
-
-def test_pickles_of_earlier_releases_get_the_defaults_of_later_fields(monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(Limit, "__getstate__", lambda self: [self.rate, self.limit, self.key, self.breaker, False])
-        patch.setattr(Breaker, "__getstate__", lambda self: [self.failures, self.reset])
-        data = pickle.dumps(Limit("5/s", 2, None, Breaker(3)))
-    assert pickle.loads(data) == Limit("5/s", 2, None, Breaker(3))

@@ -135,18 +135,15 @@ def test_invalid_values_are_refused(app, values):
     assert app.limits("default") == []
 
 
-def test_warns_of_an_unused_key_another_queue_and_an_older_pool(app, caplog):
+def test_warns_of_an_unused_key_and_another_queue(app, caplog):
     run(app, "api", *"aa")
     app.set_limit("api:a", limit=1)
     assert warnings(caplog) == []
     app.set_limit("api:typo", limit=1)
     app.set_limit("api", queue="default", limit=1)
-    app.store.publish("old", {"host": "web-1", "queues": ["default"]}, 60_000)
-    app.set_limit("plain", limit=1)
-    key, queue, pool = warnings(caplog)
+    key, queue = warnings(caplog)
     assert "Check that the key" in key
     assert "queue is calls" in queue
-    assert "web-1 run an older release" in pool
 
 
 def test_handlers_of_running_pools_are_known_and_can_be_reset_after_they_are_gone(app):

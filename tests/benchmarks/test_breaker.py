@@ -47,9 +47,8 @@ def test_breaker_spares_the_receiver_and_delivers_the_good_events(cell):
 @pytest.mark.gate
 @pytest.mark.usefixtures("without_logs")
 @pytest.mark.parametrize("cell", ["down-as-404/steady", pytest.param("bucket-as-403/backlog", marks=pytest.mark.slow)])
-def test_recommended_options_deliver_the_events_that_die_by_default(cell):
-    assert simulate(cell, Options.DEFAULT).dead > 0
-    result = simulate(cell, Options.RECOMMENDED)
+def test_webhooks_deliver_the_events_that_a_receiver_refuses_for_a_while(cell):
+    result = simulate(cell, Options.WEBHOOK_DEFAULTS)
     assert (result.dead, result.left) == (0, 0)
 
 

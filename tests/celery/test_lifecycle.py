@@ -73,7 +73,7 @@ from celery import signals
 
 app.conf.task_routes = {"record": {"queue": "mail"}, "routed": {"queue": "gpu"}}
 options = app.conf.broker_transport_options
-options["batchq_app"] = batchq.App(app.conf.broker_url, prefix=options["global_keyprefix"] + "bq", defaults="0.17")
+options["batchq_app"] = batchq.App(app.conf.broker_url, prefix=options["global_keyprefix"] + "bq")
 
 @signals.celeryd_after_setup.connect
 def leave_out(**_):

@@ -36,7 +36,6 @@ if __name__ == "__main__":
             assert "max_payload" in str(error)
             note("too large")
 """
-NEW = 'defaults="0.16"'
 DAY_MS = 86_400_000
 
 
@@ -49,46 +48,31 @@ def check(program):
 
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--no-preload",), marks=pytest.mark.slow)])
-def test_new_defaults_give_tasks_and_their_pool_celerys_limits(tmp_path, flags):
+def test_tasks_and_their_pool_have_celerys_limits(tmp_path, flags):
     """The App's own jobs keep their limit, whether or not the process has sent a task."""
-    program = project(tmp_path, NEW)
+    program = project(tmp_path)
     program.run("tasks.py")
-    pool = program.burst(*flags, app="tasks:app")
+    program.burst(*flags, app="tasks:app")
     assert program.notes() == [["too large"], ["sent"], ["too large"], [2_000_000, DAY_MS]]
-    assert "defaults=" not in pool.stderr
 
 
 @pytest.mark.parametrize(
     ("arguments", "env"),
     [
-        (f'{NEW}, max_payload="1MiB", shutdown_timeout="25s"', {}),
-        pytest.param(NEW, {"BATCHQ_MAX_PAYLOAD": "1MiB", "BATCHQ_SHUTDOWN_TIMEOUT": "25s"}, marks=pytest.mark.slow),
-        pytest.param('max_payload="1MiB", shutdown_timeout="25s"', {}, marks=pytest.mark.slow),
+        ('max_payload="1MiB", shutdown_timeout="25s"', {}),
+        pytest.param("", {"BATCHQ_MAX_PAYLOAD": "1MiB", "BATCHQ_SHUTDOWN_TIMEOUT": "25s"}, marks=pytest.mark.slow),
     ],
 )
-def test_settings_win_even_if_they_equal_the_old_defaults(tmp_path, arguments, env):
+def test_settings_win_even_if_they_equal_batchqs_own_defaults(tmp_path, arguments, env):
     program = project(tmp_path, arguments, **env)
     program.run("tasks.py")
     report = check(program)
     assert program.notes() == [["too large"]] * 3
     assert report["settings"]["shutdown_timeout"]["value"] == "25s"
-    assert "defaults=" not in str(report["warnings"])
-
-
-def test_old_defaults_keep_their_limits_and_warn_unless_a_flag_sets_one(tmp_path):
-    program = project(tmp_path)
-    program.run("tasks.py")
-    report = check(program)
-    assert program.notes() == [["too large"]] * 3
-    assert report["settings"]["shutdown_timeout"]["value"] == "25s"
-    stop, size = (one for one in report["warnings"] if "App(defaults='0.16')" in one)
-    log = program.burst("--shutdown-timeout", "1h", app="tasks:app").stderr
-    assert ("shutdown_timeout" in stop, "max_payload" in size) == (True, True)
-    assert (stop[:40] in log, size[:40] in log) == (False, True)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "warns"), [(NEW, True), pytest.param(f'{NEW}, prefix="bq"', False, marks=pytest.mark.slow)]
+    ("arguments", "warns"), [("", True), pytest.param('prefix="bq"', False, marks=pytest.mark.slow)]
 )
 def test_ignored_global_keyprefix_is_named_with_the_prefix_that_it_gave(tmp_path, arguments, warns):
     report = check(project(tmp_path, arguments, {"global_keyprefix": "{shop}:"}))
@@ -100,7 +84,7 @@ DJANGO = {
     "settings.py": """
 SECRET_KEY = "test"
 INSTALLED_APPS = ["batchq.django"]
-BATCHQ = {"DEFAULTS": "0.16", "IMPORTS": ["rows"]}
+BATCHQ = {"IMPORTS": ["rows"]}
 CELERY_BROKER_TRANSPORT = "batchq.celery:Transport"
 CELERY_BROKER_TRANSPORT_OPTIONS = {"batchq_app": "batchq.django:app"}
 """,
@@ -124,17 +108,6 @@ def test_pool_with_djangos_app_has_its_handlers_and_defaults(tmp_path):
     report = check(Program(tmp_path, DJANGO, DJANGO_SETTINGS_MODULE="settings"))
     assert "save_row" in [handler["name"] for handler in report["handlers"]]
     assert report["settings"]["shutdown_timeout"]["value"] == "1d"
-    assert "has not loaded" not in str(report["warnings"])
-
-
-@pytest.mark.parametrize("imports", [[], pytest.param(["rows"], marks=pytest.mark.slow)])
-def test_pool_with_old_defaults_warns_of_djangos_imports_instead_of_loading_them(tmp_path, imports):
-    require("django")
-    settings = DJANGO["settings.py"].replace('"DEFAULTS": "0.16", ', "") + f"CELERY_IMPORTS = {imports}"
-    report = check(Program(tmp_path, DJANGO | {"settings.py": settings}, DJANGO_SETTINGS_MODULE="settings"))
-    assert ("save_row" in [handler["name"] for handler in report["handlers"]]) == bool(imports)
-    warnings = [one for one in report["warnings"] if "has not loaded" in one]
-    assert [": rows." in one and "BATCHQ['DEFAULTS']" in one for one in warnings] == [True] * (not imports)
 
 
 UNNAMED = """

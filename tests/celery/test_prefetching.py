@@ -71,16 +71,13 @@ count("exchange")
 """
 
 
-@pytest.mark.parametrize("beside_older_pool", [False, True])
-def test_task_takes_one_store_call_unless_an_older_pool_runs(site, beside_older_pool):
+def test_task_takes_one_store_call(site):
     prepare(site, COUNT_CALLS)
-    if beside_older_pool:
-        site.jobs.store.publish("old", {"id": "old", "host": "host", "workers": [{"id": OLD_WORKER}]}, 600_000)
     send(site, range(200))
     site.burst("-q", "celery")
     assert site.notes("ran") == list(range(200))
     assert len(site.notes("_checkpoint_call")) == 200
-    assert (len(site.notes("exchange")) >= 200) == beside_older_pool
+    assert len(site.notes("exchange")) < 200
 
 
 def test_lost_replies_neither_repeat_nor_fail_a_task(site):

@@ -1,7 +1,5 @@
 """Standard names of commands, settings and attributes, and their aliases."""
 
-import json
-
 import pytest
 
 import batchq
@@ -9,17 +7,8 @@ from batchq import App, ConfigError, Selection
 from batchq.core.config import load
 
 
-@pytest.mark.parametrize(
-    ("open_", "show", "close"), [("limits open", "gates", "mend"), ("trip", "limits", "limits close")]
-)
-def test_circuit_commands_work_under_both_names(run, tmp_path, open_, show, close):
-    url = ("--url", f"spool:{tmp_path / 'spool'}")
-    run("enqueue", "send", "--no-check", "-q", "mail", *url).ended(0)
-    run(*open_.split(), "mail", "send", *url).ended(0)
-    assert json.loads(run(show, "--json", *url).ended(0).out)["phase"] == "open"
-    run(*close.split(), "mail", "send", *url).ended(0)
-    assert '"open"' not in run(show, "--json", *url).ended(0).out
-    run("limits", *url, "open", "mail", "send").refused(2, "after set, reset, open or close")
+def test_limits_takes_its_options_after_the_subcommand(run, tmp_path):
+    run("limits", "--url", f"spool:{tmp_path}", "open", "mail", "send").refused(2, "after set, reset, open or close")
 
 
 def test_settings_are_accepted_under_their_aliases(tmp_path):
@@ -52,10 +41,9 @@ def test_config_shows_standard_names_and_keeps_its_json_keys(run):
     assert set(run("config", "job_id_ttl", "mark_ttl", "--json").json) == {"job_id_ttl", "mark_ttl"}
 
 
-@pytest.mark.parametrize("flag", ["--error-group", "--group"])
-def test_error_group_is_selected_under_both_flags(run, scene, flag):
+def test_error_group_is_selected(run, scene):
     scene.dead("a", error="one")
     scene.dead("b", error="two")
     [group] = [one["id"] for one in run("dead", "--json").lines if one["error"] == "two"]
-    assert [job["id"] for job in run("jobs", flag, group, "--json").ended(0).lines] == ["b"]
-    run("jobs", flag, "acme").ended(0, "use --job-group", "no job in error group acme")
+    assert [job["id"] for job in run("jobs", "--error-group", group, "--json").ended(0).lines] == ["b"]
+    run("jobs", "--error-group", "acme").ended(0, "use --job-group", "no job in error group acme")

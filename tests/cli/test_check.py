@@ -206,10 +206,3 @@ def test_src_layout_is_reported_once_with_a_remedy(run: Run, here: Path, monkeyp
     assert run(*command, env=env).ended(3).err.count("PYTHONPATH=src") == 1
     monkeypatch.syspath_prepend(here / "src")
     assert "1 jobs enqueued" in run(*command, env=env).ended(0).out
-
-
-@pytest.mark.parametrize(("defaults", "shown"), [(None, '0.15  "0.17" has newer ones;'), ("0.17", "0.17\n")])
-def test_check_shows_the_defaults(run: Run, here: Path, defaults: str | None, shown: str) -> None:
-    (here / "shop.py").write_text(f"from batchq import App\napp = App(defaults={defaults!r})\n")
-    assert shown in run("check", "shop:app").ended(0).out
-    assert run("check", "shop:app", "--json").ended(0).json["defaults"] == shown[:4]

@@ -1,4 +1,4 @@
-"""`batchq limits`, and its other names `gates`, `trip` and `mend`."""
+"""`batchq limits`."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ def test_circuit_can_be_opened_listed_and_closed_manually(run: Run, url: str) ->
     store = open_store(url, Settings())
     store.enqueue("mail", [NewJob("a", pack_row("send"))])
     store.register("mail", "w1", 60_000)
-    assert "no active limiters" in run("gates").err
-    assert run("trip", "mail", "send:host", "--for", "10m").out == "mail  send:host  open\n"
+    assert "no active limiters" in run("limits").err
+    assert run("limits", "open", "mail", "send:host", "--for", "10m").out == "mail  send:host  open\n"
     [claim] = store.claim("mail", "w1", 1, 0).claims
     store.admit("mail", "w1", [Admission(claim, (LimiterSpec("send:host", limit=4, threshold=5, reset_ms=1000),))])
-    [limiter] = run("gates", "--json").lines
+    [limiter] = run("limits", "--json").lines
     assert (limiter["queue"], limiter["name"], limiter["phase"], limiter["waiting"]) == ("mail", "send:host", "open", 1)
-    assert "open, " in run("gates", "-q", "mail").out
+    assert "open, " in run("limits", "-q", "mail").out
     status = run("status", "--json").json
     assert [circuit["name"] for circuit in status["queues"]["mail"]["circuits"]] == ["send:host"]
     shown = run("status").ended(0).out
     assert shown.index("has 1 open circuit") < shown.index("1 circuit open")
-    assert run("mend", "mail", "send:host").out == "mail  send:host  closed\n"
+    assert run("limits", "close", "mail", "send:host").out == "mail  send:host  closed\n"
     assert store.stats("mail").counts["pending"] == 1
     assert "circuits" not in run("status", "--json").json["queues"]["mail"]
 

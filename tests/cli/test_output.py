@@ -114,7 +114,7 @@ def test_tables_fit_the_terminal_and_ids_stay_whole(scene: JobFactory, url: str,
         "dead --by host",
         "doctor",
         "config",
-        "gates",
+        "limits",
         "spool ls",
     )
     script = "; ".join(f"echo :{command}:; {' '.join(BATCHQ)} {command}" for command in commands)

@@ -103,16 +103,3 @@ def test_resend_recognizes_an_unknown_handler_by_its_error_or_refuses(error):
             with pytest.raises(ConfigError, match="Nothing was changed"):
                 webhooks.resend_failed(app, URL)
         assert webhooks.resend_failed(app, URL, **({"job": "notify"} if error is Dead else {})) == 1
-
-
-@pytest.mark.parametrize("keyword", ["selection", "chosen"])
-def test_filters_that_a_selection_replaces_cause_a_warning(caplog, keyword):
-    app, selection = App("memory:"), {keyword: Selection("send")}
-    app.enqueue("send")
-    assert len(list(app.jobs(**selection))) == 1
-    assert app.purge(state="dead", **selection) == 0
-    assert "filters_ignored" not in caplog.text
-    assert len(list(app.jobs(job="other", since=0, **selection))) == 1
-    assert "app.jobs ignores job, since," in caplog.text
-    assert app.purge(state="pending", older_than="7d", error="down", **selection) == 1
-    assert "app.purge ignores error, older_than," in caplog.text

@@ -3,9 +3,8 @@ import pytest
 from batchq import App
 from tests.support.servers import flavours
 
-from .deployment import RELEASES, V0_2, Deployment, has_commit, releases_since
-from .snapshot import restore
-from .variants import newest_in_gate
+from .deployment import RELEASES, Deployment, has_commit
+from .snapshot import recorded, restore
 
 
 @pytest.fixture(params=["spool", *flavours()])
@@ -19,15 +18,15 @@ def deployment(tmp_path, server, prefix, starts_processes):
     return Deployment(tmp_path, server and server.url, prefix)
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=recorded())
 def released(request, deployment, server):
     """Restore the data that a release wrote, and return that release's description of it."""
     return restore(f"{request.param}-{'redis' if server else 'spool'}", deployment, server and server.client)
 
 
-@pytest.fixture(params=newest_in_gate(releases_since(V0_2)))
+@pytest.fixture(params=RELEASES[-1:])
 def previous(request, tmp_path, deployment):
-    """Another host that runs a release on the same store."""
+    """Another host that runs the last release on the same store."""
     if not has_commit(request.param):
         pytest.skip(f"needs git and a history that contains commit {request.param}")
     host = Deployment(tmp_path / "previous", deployment.url, deployment.prefix)

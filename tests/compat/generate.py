@@ -1,6 +1,7 @@
-"""Write the files in `data/` by running old versions: `python -m tests.compat.generate [NAME...]`.
+"""Record the data of the last release in `data/`: `python -m tests.compat.generate [NAME...]`.
 
 Needs the git history, the `test-apps` extra and Redis 7.0 on PATH. Without names, it writes the missing files.
+To record an earlier release again, use the scenarios of the commit that first recorded it.
 """
 
 import contextlib
@@ -13,41 +14,10 @@ from tests.support.servers import Server
 from tests.support.shell import clear_settings
 
 from . import scenario_0_4, snapshot
-from .deployment import (
-    HERE,
-    RELEASES,
-    V0_4,
-    V0_5,
-    V0_6,
-    V0_7,
-    V0_8,
-    V0_9,
-    V0_10,
-    V0_11,
-    V0_12,
-    V0_16,
-    V0_17,
-    V0_18,
-    Deployment,
-    releases_since,
-)
+from .deployment import HERE, RELEASES, Deployment
 
-SNAPSHOTS = (
-    "8dbd542-spool",
-    "6ee6bc2-spool",
-    *(f"{commit}-{kind}" for commit in RELEASES for kind in ("spool", "redis", "spool-values", "redis-values")),
-    *(f"{commit}-{store}-0_5" for commit in releases_since(V0_5) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_6" for commit in releases_since(V0_6) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_7" for commit in releases_since(V0_7) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_8" for commit in releases_since(V0_8) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_9" for commit in releases_since(V0_9) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_10" for commit in releases_since(V0_10) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_11" for commit in releases_since(V0_11) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_12" for commit in releases_since(V0_12) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_16" for commit in releases_since(V0_16) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_17" for commit in releases_since(V0_17) for store in ("spool", "redis")),
-    *(f"{commit}-{store}-0_18" for commit in releases_since(V0_18) for store in ("spool", "redis")),
-)
+SCENARIOS = ("", "-values", *(f"-0_{minor}" for minor in (*range(5, 13), 16, 17, 18)))
+SNAPSHOTS = [f"{RELEASES[-1]}-{store}{scenario}" for store in ("spool", "redis") for scenario in SCENARIOS]
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"
 
@@ -69,7 +39,7 @@ def generate(name):
         deployment.python("-m", scenario, str(server.pid if server else 0), timeout=600)
         expected = json.loads((deployment.folder / "expected.json").read_text())
         snapshot.save(name, deployment, server and server.client, expected)
-        if not suffix and commit in releases_since(V0_4):
+        if not suffix:
             # The release continues its own jobs, to show the keys of the steps that have not run yet.
             first = scenario_0_4.read_step_keys(deployment)
             keys = scenario_0_4.finish_durable_jobs(deployment)

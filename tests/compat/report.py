@@ -1,4 +1,4 @@
-"""Describe stored data through the public interface, so that every version can run this code."""
+"""Describe stored data through the public interface, so that the last release can run this code too."""
 
 import dataclasses
 import json
@@ -13,19 +13,15 @@ def describe(app, deployment):
         "jobs": {job.id: dataclasses.asdict(job) for job in app.jobs()},
         "queues": {name: {k: v for k, v in queue.items() if not k.endswith("_ms")} for name, queue in queues.items()},
     }
-    if hasattr(app, "gates"):
-        found["batches"] = {batch.name: dataclasses.asdict(batch) for batch in app.batches()}
-        found["gates"] = describe_limiters(app, "limits")
-    if hasattr(app, "workflow"):
-        found["workflows"] = {
-            flow["name"]: flow | {"steps": {step.id: step.as_dict() for step in app.get_workflow(flow["id"]).steps()}}
-            for flow in deployment.json("workflows")
-        }
-        found["schedules"] = {info["name"]: stable_fields(info) for info in deployment.json("schedules")}
-    if hasattr(app, "runs"):
-        found |= describe_0_3(app, deployment)
-    if hasattr(app, "steps"):
-        found |= describe_0_4(app)
+    found["batches"] = {batch.name: dataclasses.asdict(batch) for batch in app.batches()}
+    found["gates"] = describe_limiters(app, "limits")
+    found["workflows"] = {
+        flow["name"]: flow | {"steps": {step.id: step.as_dict() for step in app.get_workflow(flow["id"]).steps()}}
+        for flow in deployment.json("workflows")
+    }
+    found["schedules"] = {info["name"]: stable_fields(info) for info in deployment.json("schedules")}
+    found |= describe_0_3(app, deployment)
+    found |= describe_0_4(app)
     return json.loads(json.dumps(found, default=str))
 
 

@@ -81,7 +81,7 @@ def write_import(app, deployment):
     with deployment.running(*IMPORT, "--max-pending", "480"):
         until(lambda: len(list(app.jobs(queue="rows"))) == 480, "the first chunk is enqueued")
     # Their runs would double the size of the snapshot.
-    with patch.dict(deployment.env, {"BATCHQ_HISTORY": "off"} if hasattr(app, "runs") else {}):
+    with patch.dict(deployment.env, {"BATCHQ_HISTORY": "off"}):
         drain(deployment, "rows")
 
 
@@ -139,9 +139,8 @@ def write_inbox(app, deployment):
 
     jobs = [NewJob(f"file-{n}", b'{"job":"record","args":["file-%d"]}' % n) for n in (2, 3)]
     drop(str(deployment.spool), [("files", job) for job in jobs])
-    if hasattr(app, "runs"):
-        line = {"job": "record", "queue": "sequences", "args": ["ledger-4"], "sequence": "ledger"}
-        (deployment.spool / "inbox/new/ledger.json").write_text(json.dumps(line))
+    line = {"job": "record", "queue": "sequences", "args": ["ledger-4"], "sequence": "ledger"}
+    (deployment.spool / "inbox/new/ledger.json").write_text(json.dumps(line))
 
 
 def write_fallback(app, server_pid):
@@ -152,8 +151,7 @@ def write_fallback(app, server_pid):
         assert app.enqueue("record", ["file-0"], queue="late").spooled
         assert enqueue(app, "record", "file-1", VALUE, queue="files", result=DAY).spooled
         assert app.call("record").options(queue="files", delay=600).enqueue_many([("file-2",), ("file-3",)]).spooled
-        if hasattr(app, "runs"):
-            assert enqueue(app, "record", "ledger-4", queue="sequences", sequence="ledger").spooled
+        assert enqueue(app, "record", "ledger-4", queue="sequences", sequence="ledger").spooled
     finally:
         os.kill(server_pid, signal.SIGCONT)
     app.close()
@@ -165,25 +163,21 @@ def main(server_pid):
     deployment = Deployment(Path.cwd(), os.environ["BATCHQ_URL"])
     Path("hold").touch()
     write_jobs(app, deployment)
-    if hasattr(app, "workflow"):
-        write_policies(app, deployment)
-        write_workflows(app, deployment)
-        write_schedules(app, deployment)
-    if hasattr(app, "runs"):
-        scenario_0_3.write_all(app, deployment)
-    if hasattr(app, "steps"):
-        scenario_0_4.write_all(deployment)
-    if hasattr(app, "gates"):
-        write_batches(app, deployment)
-        write_limits(app, deployment)
-        write_import(app, deployment)
-        if server_pid:
-            write_fallback(app, server_pid)
-            # Finish the late job, so that only its idempotency key can stop the file from running it again.
-            deployment.cli("start", "tasks:app", "-n", "1", "-q", "late", "--burst", "--no-fallback")
-            assert "file-0" in deployment.runs()
-        else:
-            write_inbox(app, deployment)
+    write_policies(app, deployment)
+    write_workflows(app, deployment)
+    write_schedules(app, deployment)
+    scenario_0_3.write_all(app, deployment)
+    scenario_0_4.write_all(deployment)
+    write_batches(app, deployment)
+    write_limits(app, deployment)
+    write_import(app, deployment)
+    if server_pid:
+        write_fallback(app, server_pid)
+        # Finish the late job, so that only its idempotency key can stop the file from running it again.
+        deployment.cli("start", "tasks:app", "-n", "1", "-q", "late", "--burst", "--no-fallback")
+        assert "file-0" in deployment.runs()
+    else:
+        write_inbox(app, deployment)
     Path("expected.json").write_text(json.dumps(describe(app, deployment)))
 
 

@@ -17,23 +17,20 @@ def main():
     Path("hold").touch()
     expected = {"handlers": list(CALLS)}
     enqueue_all("completed")
-    if hasattr(app, "workflow"):
-        app.enqueue("resumed", job_id="resumed")
-        with app.workflow() as flow:
-            first = flow.add(HANDLERS["plain"], NAN)
-            second = flow.add(app.call("record").options(queue="last"), "workflow", NESTED).after(first)
-            flow.add(app.call("record").options(queue="last"), "workflow", [first, second])
-        expected["workflow"] = flow.id
-    if hasattr(app, "steps"):
-        app.enqueue("stepped", job_id="stepped").signal("received", NAN)
-        app.ref("stepped").signal("unreceived", NESTED)
+    app.enqueue("resumed", job_id="resumed")
+    with app.workflow() as flow:
+        first = flow.add(HANDLERS["plain"], NAN)
+        second = flow.add(app.call("record").options(queue="last"), "workflow", NESTED).after(first)
+        flow.add(app.call("record").options(queue="last"), "workflow", [first, second])
+    expected["workflow"] = flow.id
+    app.enqueue("stepped", job_id="stepped").signal("received", NAN)
+    app.ref("stepped").signal("unreceived", NESTED)
     deployment = Deployment(Path.cwd(), os.environ["BATCHQ_URL"])
     deployment.cli("start", "value_tasks:app", "-n", "1", "-q", "default", "--burst=ready")
     enqueue_all("pending")
     HANDLERS["plain"].options(job_id="keyword").enqueue(value=NAN)
-    if hasattr(app, "save_schedule"):
-        app.save_schedule(HANDLERS["dated"], name="dated", cron="@yearly", args=CALLS["dated"][1])
-        app.pause_schedule("dated")
+    app.save_schedule(HANDLERS["dated"], name="dated", cron="@yearly", args=CALLS["dated"][1])
+    app.pause_schedule("dated")
     Path("expected.json").write_text(json.dumps(expected))
 
 

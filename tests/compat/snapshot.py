@@ -18,7 +18,7 @@ import zlib
 from contextlib import closing
 from urllib.parse import urlsplit
 
-from .deployment import HERE
+from .deployment import HERE, V0_1, releases_since
 
 DATA = HERE / "data"
 AGE_MS = 3_600_000
@@ -28,6 +28,12 @@ WINDOW_MS = 60 * 86_400_000
 STEP_MS = 600_000
 #: Units per millisecond: milliseconds, microseconds, scores of Redis's delayed set, and nanoseconds.
 SCALES = (1, 1000, 4096, 1_000_000)
+
+
+def recorded(scenario="", since=V0_1):
+    """Return the releases whose data of a scenario is kept: the first, the last, and those that changed its form."""
+    suffix = scenario and f"-{scenario}"
+    return [release for release in releases_since(since) if (DATA / f"{release}-spool{suffix}.json").exists()]
 
 
 def store_hashes(deployment):

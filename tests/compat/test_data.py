@@ -10,10 +10,10 @@ from batchq import App, ResultCode, State
 from batchq.features.schedules.queries import list_schedules, resume_schedule
 from tests.support.waiting import until
 
-from .deployment import RELEASES, V0_2, releases_since
+from .deployment import V0_2
 from .report import describe
 from .scenario import IMPORT, ROWS, VALUE
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms")
@@ -21,8 +21,8 @@ START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms")
 RECOVER = (*START, "--lease", "3s")
 
 #: The gate reads the data of every release, and finishes its jobs. The other tests use only the oldest there.
-since_0_1 = pytest.mark.parametrize("released", oldest_in_gate(RELEASES), indirect=True)
-since_0_2 = pytest.mark.parametrize("released", oldest_in_gate(releases_since(V0_2)), indirect=True)
+since_0_1 = pytest.mark.parametrize("released", oldest_in_gate(recorded()), indirect=True)
+since_0_2 = pytest.mark.parametrize("released", oldest_in_gate(recorded(since=V0_2)), indirect=True)
 
 
 def without_new_fields(found, expected):

@@ -5,14 +5,13 @@ import pytest
 from batchq.stores import dead_rows
 from tests.support.waiting import until
 
-from .deployment import V0_10, releases_since
 from .scenario_0_9 import WOKEN, import_export
 from .scenario_0_10 import EXPORTS, LISTS, START
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_10)), autouse=True)
+@pytest.fixture(params=oldest_in_gate(recorded("0_10")), autouse=True)
 def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_10", deployment, server and server.client)
 

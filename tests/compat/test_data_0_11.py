@@ -5,14 +5,13 @@ import pytest
 from batchq.job import Released
 from tests.support.waiting import until
 
-from .deployment import V0_11, releases_since
 from .scenario_0_10 import START
 from .scenario_0_11 import PACED, WORKER
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_11)), autouse=True)
+@pytest.fixture(params=oldest_in_gate(recorded("0_11")), autouse=True)
 def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_11", deployment, server and server.client)
 

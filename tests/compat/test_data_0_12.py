@@ -4,14 +4,13 @@ import pytest
 
 from batchq.job import Completed
 
-from .deployment import V0_12, releases_since
 from .scenario_0_11 import WORKER, admit
 from .scenario_0_12 import BURST, LOCK
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_12)), autouse=True)
+@pytest.fixture(params=oldest_in_gate(recorded("0_12")), autouse=True)
 def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_12", deployment, server and server.client)
 

@@ -4,13 +4,12 @@ import pytest
 
 from batchq.core.dedicated import serving
 
-from .deployment import V0_17, releases_since
 from .scenario_0_17 import DAILY, HOURLY, START, import_command
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_17)), autouse=True)
+@pytest.fixture(params=oldest_in_gate(recorded("0_17")), autouse=True)
 def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_17", deployment, server and server.client)
 

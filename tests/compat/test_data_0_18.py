@@ -2,13 +2,12 @@
 
 import pytest
 
-from .deployment import V0_18, releases_since
 from .scenario_0_18 import DAILY, EXCLUDE, HOURLY, REPORT, START, import_command
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_18)), autouse=True)
+@pytest.fixture(params=oldest_in_gate(recorded("0_18")), autouse=True)
 def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_18", deployment, server and server.client)
 

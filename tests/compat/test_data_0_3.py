@@ -13,15 +13,16 @@ from batchq import ResultCode, State
 from tests.support.dependencies import require
 from tests.support.waiting import until
 
-from .deployment import V0_3, releases_since
+from .deployment import V0_3
 from .scenario import IMPORT
 from .scenario_0_3 import WEBHOOK_URL
+from .snapshot import recorded
 from .variants import oldest_in_gate
 
 START = ("start", "tasks_0_3:app", "-n", "1", "--sweep", "50ms", "-q")
 
 pytestmark = [
-    pytest.mark.parametrize("released", oldest_in_gate(releases_since(V0_3)), indirect=True),
+    pytest.mark.parametrize("released", oldest_in_gate(recorded(since=V0_3)), indirect=True),
     pytest.mark.usefixtures("released"),
 ]
 

@@ -5,14 +5,14 @@ import pytest
 from batchq import Selection, State
 from tests.support.waiting import until
 
-from .deployment import V0_4, V0_5, releases_since
+from .deployment import V0_4, V0_5
 from .scenario_0_4 import START, edit, finish_durable_jobs, import_stock
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 VOTES = [{"by": "ann"}, {"by": "bo"}]
 
-since_0_4 = pytest.mark.parametrize("released", oldest_in_gate(releases_since(V0_4)), indirect=True)
+since_0_4 = pytest.mark.parametrize("released", oldest_in_gate(recorded(since=V0_4)), indirect=True)
 
 
 @since_0_4
@@ -45,7 +45,7 @@ def test_durable_jobs_continue_from_their_saved_steps(released, app, deployment)
     )
 
 
-@pytest.mark.parametrize("release", [V0_4, *oldest_in_gate(releases_since(V0_5))])
+@pytest.mark.parametrize("release", [V0_4, *oldest_in_gate(recorded(since=V0_5))])
 def test_steps_keep_the_keys_that_the_release_gave_them(deployment, server, release):
     """A key depends on the times of the enqueue and of any restart, so the timestamps must not move."""
     name = f"{release}-{'redis' if server else 'spool'}"

@@ -7,10 +7,9 @@ import pytest
 from batchq import State
 from tests.support.waiting import until
 
-from .deployment import V0_5, releases_since
 from .scenario_0_4 import read_step_keys
 from .scenario_0_5 import NEW_ROWS, START, START_TAGGED, import_command, list_jobs
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 #: A master waits for a third of its `lease` setting before it recovers the jobs of an expired lease.
@@ -30,7 +29,7 @@ with app.testing() as harness:
 """
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_5)))
+@pytest.fixture(params=oldest_in_gate(recorded("0_5")))
 def released(request, deployment, server):
     deployment.env["BATCHQ_BLOBS"] = str(deployment.folder / "blobs")
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_5", deployment, server and server.client)

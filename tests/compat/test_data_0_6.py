@@ -2,14 +2,13 @@
 
 import pytest
 
-from .deployment import V0_6, releases_since
 from .scenario_0_5 import import_command
 from .scenario_0_6 import EXPORTS, LARGE_VALUES, START
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_6)), autouse=True)
+@pytest.fixture(params=oldest_in_gate(recorded("0_6")), autouse=True)
 def released(request, deployment, server, monkeypatch):
     deployment.env["BATCHQ_BLOBS"] = str(deployment.folder / "blobs")
     monkeypatch.setenv("BATCHQ_BLOBS", deployment.env["BATCHQ_BLOBS"])

@@ -2,13 +2,12 @@
 
 import pytest
 
-from .deployment import V0_7, releases_since
 from .scenario_0_7 import LABELS, START, import_rows
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_7)))
+@pytest.fixture(params=oldest_in_gate(recorded("0_7")))
 def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_7", deployment, server and server.client)
 

@@ -4,13 +4,13 @@ import pytest
 
 from tests.support.waiting import until
 
-from .deployment import V0_8, enqueue, releases_since
+from .deployment import enqueue
 from .scenario_0_8 import HANDLERS, START, WAITING, count_waiting
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_8)))
+@pytest.fixture(params=oldest_in_gate(recorded("0_8")))
 def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_8", deployment, server and server.client)
 

@@ -5,16 +5,16 @@ import pytest
 from batchq.stores import dead_rows
 from tests.support.waiting import until
 
-from .deployment import V0_9, enqueue, releases_since
+from .deployment import enqueue
 from .scenario_0_9 import EACH, EXPORTS, START, WOKEN, import_export
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 #: The release has woken this many jobs of each line. The others still wait.
 ALREADY_WOKEN = {"plain": 30, "grouped": 30, "urgent": EACH}
 
 
-@pytest.fixture(params=oldest_in_gate(releases_since(V0_9)), autouse=True)
+@pytest.fixture(params=oldest_in_gate(recorded("0_9")), autouse=True)
 def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_9", deployment, server and server.client)
 

@@ -1,4 +1,4 @@
-"""0.2.0 refuses groups and sequences, and its imports resume without them."""
+"""The imports of 0.2.0 resume without groups and sequences, which it lacked."""
 
 import json
 import subprocess
@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from batchq import State
-from tests.support.waiting import until
 
 from .deployment import V0_2, has_commit
 
@@ -15,21 +14,6 @@ pytestmark = [
     pytest.mark.process,
     pytest.mark.skipif(not has_commit(V0_2), reason=f"needs git and a history that contains commit {V0_2}"),
 ]
-
-
-def test_0_2_pool_stops_at_the_first_job_with_a_sequence(deployment, app):
-    deployment.install_commit(V0_2)
-    with deployment.running("start", "tasks:app", "-n", "1", "--shutdown-timeout", "1s") as master:
-        app.enqueue("record", ["plain"], result=True).result(60)
-        app.call("record").options(sequence="s").enqueue_many([("first",), ("second",)])
-        until(lambda: master.poll() is not None, "the master exits")
-        assert master.returncode == 1
-    with pytest.raises(AssertionError, match=r"version|schema"):
-        deployment.cli("start", "tasks:app", "--burst")
-    assert deployment.runs() == ["plain"]
-    deployment.use_current_code()
-    deployment.cli("start", "tasks:app", "--burst", "-n", "2")
-    assert deployment.runs() == ["plain", "first", "second"]
 
 
 @pytest.mark.parametrize("server", ["spool"], indirect=True)

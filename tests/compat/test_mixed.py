@@ -1,4 +1,4 @@
-"""Pools and producers of a release (0.2.0 or later) and of the current code share one Redis."""
+"""Pools and producers of the last release and of the current code share one Redis."""
 
 import json
 import subprocess
@@ -11,9 +11,6 @@ import batchq
 from batchq.features.workflows.keys import key_record
 from tests.support.servers import flavours
 from tests.support.waiting import until
-
-from .deployment import V0_2, V0_3, V0_4, V0_17, releases_since
-from .variants import newest_in_gate
 
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("server", flavours(), indirect=True)]
 
@@ -97,7 +94,6 @@ def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, a
         assert sum(queue["totals"]["completed"] for queue in queues) == len(expected) + len(flows)
 
 
-@pytest.mark.parametrize("previous", newest_in_gate(releases_since(V0_3)), indirect=True)
 def test_both_versions_share_groups_sequences_and_the_history(deployment, previous, app):
     for pool, other in ((previous, deployment), (deployment, previous)):
         pool.env["NO_PREFETCH"] = "1"
@@ -120,7 +116,6 @@ def test_both_versions_share_groups_sequences_and_the_history(deployment, previo
         assert sorted(run["args"][0] for run in host.json("runs")) == sorted(previous.runs() + deployment.runs())
 
 
-@pytest.mark.parametrize("previous", newest_in_gate(releases_since(V0_4)), indirect=True)
 def test_step_that_failed_on_a_previous_worker_is_retried_with_the_same_key(deployment, previous, app):
     start = ("start", "tasks_0_4:app", "-n", "1", "-q", "durable", "--burst=ready")
     ref = app.enqueue("ship", ["parcel"], queue="durable")
@@ -149,12 +144,7 @@ def test_both_versions_run_the_same_schedules(deployment, previous, app, server)
     assert len({json.loads(row)["tick"] for row in rows}) == len(rows)
 
 
-@pytest.mark.parametrize(
-    ("previous", "knows_keys"),
-    [(V0_2, False), (V0_3, True), *(pytest.param(one, True, marks=pytest.mark.slow) for one in releases_since(V0_4))],
-    indirect=["previous"],
-)
-def test_previous_pool_finishes_a_workflow_with_a_key_and_deletes_only_unknown_keys(previous, app, knows_keys):
+def test_previous_pool_finishes_a_workflow_and_keeps_its_key(previous, app):
     def submit():
         with app.workflow(idempotency_key="once") as flow:
             flow.add("record", "last", flow.add("spread", "added", 2))
@@ -167,10 +157,7 @@ def test_previous_pool_finishes_a_workflow_with_a_key_and_deletes_only_unknown_k
     key.commit(due_in_ms=0)
     previous.cli(*START, "--burst")
     assert flow.step(1).result(0) == [0, 1]
-    if knows_keys:
-        assert submit().id == flow.id
-    else:
-        assert key_record(app.store, "default", "once").header() is None
+    assert submit().id == flow.id
 
 
 def test_previous_master_refuses_to_reload_into_the_current_code(previous, app):
@@ -183,7 +170,6 @@ def test_previous_master_refuses_to_reload_into_the_current_code(previous, app):
         app.enqueue("record", ["after"], result=True).result(60)
 
 
-@pytest.mark.parametrize("previous", newest_in_gate(releases_since(V0_17)), indirect=True)
 @pytest.mark.parametrize("pid_file", [(), ("--pid-file", "master.pid")], ids=["store", "pid_file"])
 def test_stop_counts_the_jobs_that_a_previous_master_interrupted(previous, app, pid_file):
     (previous.folder / "slow.py").write_text(SLOW)

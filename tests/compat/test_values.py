@@ -3,7 +3,7 @@
 import pytest
 
 from .deployment import RELEASES, V0_2, V0_3, V0_4, releases_since
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
 START = ("start", "value_tasks:app", "-n", "1", "--sweep", "50ms", "--burst")
@@ -32,7 +32,7 @@ for job_id in sys.argv[1:]:
 """
 
 
-@pytest.mark.parametrize("release", [*oldest_in_gate(RELEASES[:3]), *oldest_in_gate(releases_since(V0_4))])
+@pytest.mark.parametrize("release", [*oldest_in_gate(RELEASES[:3]), *oldest_in_gate(recorded("values", V0_4))])
 def test_dictionaries_with_the_key_arrive_unchanged(deployment, server, app, release):
     expected = restore(f"{release}-{'redis' if server else 'spool'}-values", deployment, server and server.client)
     names = expected["handlers"]

@@ -6,8 +6,3 @@ import pytest
 def oldest_in_gate(releases):
     """Use this for stored data, because the oldest differs most from what the current code writes."""
     return [releases[0], *(pytest.param(release, marks=pytest.mark.slow) for release in releases[1:])]
-
-
-def newest_in_gate(releases):
-    """Use this for hosts that share a store, because most upgrades start from the newest release."""
-    return oldest_in_gate(releases[::-1])

@@ -1,4 +1,4 @@
-"""`BATCHQ["DEFAULTS"]`."""
+"""The defaults under Django, and `BATCHQ["DEFAULTS"]`, which has no effect."""
 
 import django
 import pytest
@@ -24,14 +24,11 @@ def mail(name): ...
 IN_TRANSACTIONS = """
 import django
 from batchq.django import app
-# A declaration must not load the settings, and a query must.
+# A declaration must not load the settings.
 app.job(name="early")(lambda: None)
 assert not django.conf.settings.configured
-assert app.registry.defaults.version == "0.16"
 django.setup()
 
-import pytest
-from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.test import override_settings
 from shop import mail
@@ -44,8 +41,6 @@ with override_settings(BATCHQ={"MAX_ATTEMPTS": 2}), app.testing():
             transaction.set_rollback(True)
         assert list(app.jobs()) == []
     print([job.args for job in app.jobs()])
-with override_settings(BATCHQ={"DEFAULTS": "0.15"}), pytest.raises(ImproperlyConfigured, match="cannot change"):
-    app.settings
 """
 EARLY_WEBHOOK = """
 import django
@@ -62,19 +57,18 @@ def site(folder, value):
     return Program(folder, files, DJANGO_SETTINGS_MODULE="settings")
 
 
-def test_task_waits_for_the_commit_even_if_a_test_overrides_the_setting(tmp_path):
+@pytest.mark.parametrize("value", [None, "0.17"])
+def test_task_waits_for_the_commit(tmp_path, value):
     if django.VERSION < (6,):
         require("django_tasks")
-    done = site(tmp_path, "0.16").run("-c", IN_TRANSACTIONS)
+    done = site(tmp_path, value).run("-c", IN_TRANSACTIONS)
     assert (done.stdout, done.stderr) == ("[['committed']]\n", "")
 
 
-def test_wrong_value_is_reported_at_startup(tmp_path):
-    error = site(tmp_path, 0.16).run("-c", "import django; django.setup()", code=1).stderr
-    assert "ImproperlyConfigured: Invalid BATCHQ setting: defaults: expected the first two numbers" in error
+def test_earlier_value_is_reported_at_startup(tmp_path):
+    error = site(tmp_path, "0.16").run("-c", "import django; django.setup()", code=1).stderr
+    assert "ImproperlyConfigured: Invalid BATCHQ setting: defaults: '0.16' is not supported" in error
 
 
-def test_webhook_before_the_settings_is_refused_only_if_they_select_other_defaults(tmp_path):
-    site(tmp_path, None).run("-c", EARLY_WEBHOOK)
-    error = site(tmp_path, "0.16").run("-c", EARLY_WEBHOOK, code=1).stderr
-    assert "webhooks.register was called before Django had loaded its settings" in error
+def test_webhook_can_be_registered_before_the_settings_are_loaded(tmp_path):
+    assert site(tmp_path, None).run("-c", EARLY_WEBHOOK).stderr == ""

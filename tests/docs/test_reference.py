@@ -68,7 +68,7 @@ def test_settings_page_has_every_setting():
 
 def test_command_page_has_every_command_with_its_complete_help():
     text = page("cli.md")
-    assert set(COMMANDS) - set(re.findall(r"^## batchq (\S+)$", text, re.M)) == {"gates", "trip", "mend"}
+    assert set(COMMANDS) <= set(re.findall(r"^## batchq (\S+)$", text, re.M))
     assert "## batchq spool forward" in text
     assert "--herd N" in text
     assert text.count("Only jobs in this sequence.") == 1

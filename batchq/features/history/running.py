@@ -35,7 +35,7 @@ def running_attempt(store: Store, job: Job) -> Running | None:
 def _reported(store: Store, job: Job) -> tuple[int, int] | None:
     """Return the time of the report that has the job, and how long it had run by then."""
     for master in SharedLists(store).masters or ():
-        # Releases before 0.4.0 report no calls.
+        # A report can be damaged.
         with suppress(LookupError, TypeError, ValueError):
             for call in _calls_of_worker(master, job.worker):
                 is_same = (call["job"], call["token"]) == (job.id, job.attempts)

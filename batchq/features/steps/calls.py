@@ -54,7 +54,6 @@ def end_of_sleep(duration: Duration | datetime) -> End:
     if not isinstance(duration, datetime):
         return {"duration": min(checked(milliseconds, duration, "sleep"), NEVER_MS)}
     until_ms = min(checked(fire_ms_of, duration, "sleep"), NEVER_MS)
-    # Release 0.4.0 reads only the duration.
     return {"duration": max(0, until_ms - SYSTEM.now_us() // 1000), "until": until_ms}
 
 

@@ -32,7 +32,7 @@ class _Place(NamedTuple):
 
     part: int
     offset: int = 0
-    #: Finds the place after the offset has shifted. The cursors of 0.11.0 and earlier have none.
+    #: Finds the place after the offset has shifted.
     anchor: bytes = b""
 
     @classmethod

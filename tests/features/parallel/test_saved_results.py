@@ -51,12 +51,11 @@ def test_folder_serves_one_map_at_a_time(tmp_path, monkeypatch):
         pass
 
 
-@pytest.mark.parametrize("name", [".", "lock"], ids=["by 0.5.0", "by another host"])
-def test_lock_on_the_folder_or_on_its_file_excludes_a_map(tmp_path, monkeypatch, name):
+def test_lock_of_another_host_excludes_a_map(tmp_path, monkeypatch):
     monkeypatch.setattr("batchq.features.parallel.saved_results.LOCK_WAIT_S", 0)
     with open_saved_results(tmp_path, abs):
         pass
-    descriptor = os.open(tmp_path / name, os.O_RDONLY)
+    descriptor = os.open(tmp_path / "lock", os.O_RDONLY)
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     with pytest.raises(ConfigError, match="another map"), open_saved_results(tmp_path, abs):
         pass
