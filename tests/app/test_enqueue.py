@@ -24,7 +24,12 @@ def test_enqueue_stores_the_handler_name_and_arguments(deliver: Any, recorder: R
     ref = deliver.enqueue("http://x", body={"a": [1, None, 2.5]})
     [(queue, [job])] = recorder.calls
     assert queue == "webhooks"
-    assert orjson.loads(job.row) == {"job": "deliver", "args": ["http://x"], "kwargs": {"body": {"a": [1, None, 2.5]}}}
+    assert orjson.loads(job.row) == {
+        "job": "deliver",
+        "names": "url body",
+        "args": ["http://x"],
+        "kwargs": {"body": {"a": [1, None, 2.5]}},
+    }
     assert (job.id, job.priority, job.delay_ms, job.fire_ms, job.given) == (ref.id, 0, 0, None, False)
     assert (ref.created, ref.spooled, ref.queue) == (True, False, "webhooks")
     assert ref.status() is State.PENDING
@@ -42,6 +47,7 @@ def test_options_return_a_copy_and_leave_the_handler_unchanged(deliver: Any, rec
     assert (queue, job.id, job.given, job.priority) == ("other", "order-7", True, -3)
     assert last_row(recorder) == {
         "job": "deliver",
+        "names": "url body",
         "call_id": ANY,
         "args": ["u"],
         "max": 1,
@@ -51,7 +57,7 @@ def test_options_return_a_copy_and_leave_the_handler_unchanged(deliver: Any, rec
     call.enqueue("u")
     assert recorder.calls[-1][1][0].priority == 5
     deliver.enqueue("u")
-    assert last_row(recorder) == {"job": "deliver", "args": ["u"]}
+    assert last_row(recorder) == {"job": "deliver", "names": "url body", "args": ["u"]}
     assert recorder.calls[-1][0] == "webhooks"
 
 
@@ -262,7 +268,7 @@ def test_async_handler_can_be_called_directly_or_enqueued(app: App, recorder: Re
 
     assert asyncio.run(double(4)) == 8
     double.enqueue(4)
-    assert last_row(recorder) == {"job": "double", "args": [4]}
+    assert last_row(recorder) == {"job": "double", "names": "n", "args": [4]}
 
 
 def test_dict_that_would_arrive_changed_is_refused_with_advice_that_works():

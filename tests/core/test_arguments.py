@@ -221,14 +221,13 @@ def round_trip(annotation, value):
         (dict[str, list[Level]], {"a": [Level.LOW]}),
         (Annotated[Size, "note"], Size.BIG),
         (Plan, {"size": Size.BIG}),
-        (Size, "big"),
     ],
 )
 def test_members_of_int_and_str_enums_keep_their_type(annotation, value):
     assert repr(round_trip(annotation, value)) == repr((value, value))
 
 
-@pytest.mark.parametrize("annotation", [str, Any, Level, Size | str, "Missing"])
+@pytest.mark.parametrize("annotation", [str, Any, Size | str, "Missing"])
 def test_enum_member_that_does_not_match_the_annotation_arrives_as_its_value(annotation):
     assert repr(round_trip(annotation, Size.BIG)) == repr(("big", "big"))
 

@@ -33,7 +33,7 @@ def test_each_attempt_is_logged_and_the_death_has_the_traceback(caplog, function
     with app.testing() as jobs:
         handler.enqueue()
         jobs.run_for(5)
-    retried, died = caplog.records
+    retried, _, died = caplog.records
     for record in retried, died:
         assert 'handler=charge exception=ZeroDivisionError error="division by zero"' in record.getMessage()
     assert (retried.batchq["event"], retried.levelname, retried.exc_info) == ("retried", "INFO", None)

@@ -75,9 +75,10 @@ def stored_jobs():
     yield f"callback {app.call('done').options(max_attempts=2).callback_head('on_complete', 'id', 'name').decode()}"
 
 
-def test_serialized_jobs_equal_those_of_0_2_0_byte_for_byte():
+def test_serialized_jobs_equal_those_of_0_2_0_apart_from_the_names():
     recorded = Path(__file__).with_name("data") / "rows-0.2.0.txt"
-    assert list(stored_jobs()) == recorded.read_text("utf-8").splitlines()
+    lines = [line.replace(',"names":"at n"', "") for line in stored_jobs()]
+    assert lines == recorded.read_text("utf-8").splitlines()
 
 
 def keywords(function):

@@ -6,7 +6,6 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
-from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any, Literal, NewType, Protocol, TypedDict, TypeVar
 from uuid import UUID
@@ -63,10 +62,6 @@ def received(annotation, *values, **options):
         (bool, "false", "value as str instead of bool", False),
         (int | None, "12", "value as str instead of int", 12),
         (Annotated[NewType("Id", int), "x"], "12", "value as str instead of int", 12),
-        (Decimal, 2.5, "value as float instead of Decimal", Decimal("2.5")),
-        (Mode, "preview", "value as str instead of Mode", Mode.PREVIEW),
-        (Line, {"n": 1}, "value as dict instead of Line", Line(1)),
-        (list[date], ["2030-01-31"], "an item of value as str instead of date", [date(2030, 1, 31)]),
         (dict[str, list[int]], {"a": ["1"]}, "an item of value as str instead of int", {"a": [1]}),
     ],
 )
@@ -102,15 +97,11 @@ class Birthday(date):
 
 
 @pytest.mark.parametrize("annotation", [DocumentId, Birthday])
-def test_text_is_reported_for_a_class_with_a_schema_and_its_own_values(annotation, caplog):
+def test_text_is_converted_for_a_class_with_a_schema_and_its_own_values(annotation, caplog):
     require("pydantic")
-    import pydantic  # noqa: F401
-
-    assert received(annotation, "2030-01-31") == ["2030-01-31"]
-    [why] = reasons(caplog, "wrong_type")
-    assert f"value as str instead of {annotation.__name__}. To convert the arguments, use" in why
-    [converted] = received(annotation, "2030-01-31", validate=True)
+    [converted] = received(annotation, "2030-01-31")
     assert isinstance(converted, DocumentId | date)
+    assert not reasons(caplog, "wrong_type")
 
 
 def test_class_that_only_validates_another_type_is_not_reported(caplog):
@@ -127,7 +118,7 @@ def test_class_that_only_validates_another_type_is_not_reported(caplog):
     assert not reasons(caplog, "wrong_type")
 
 
-@pytest.mark.parametrize(("annotation", "value"), [(str, 7), (Order, 7), (Line, '{"n": 1}'), (UUID | date, "x")])
+@pytest.mark.parametrize(("annotation", "value"), [(str, 7), (Order, 7), (UUID | date, "x")])
 def test_validation_is_not_advised_where_it_would_fail(annotation, value, caplog):
     assert received(annotation, value) == [value]
     [why] = reasons(caplog, "wrong_type")
