@@ -75,7 +75,7 @@ def _act_on_import(
     is_clean = True
     if follow:
         display = choose_display(as_json=as_json)
-        is_clean = wait(app.producer, [key], {}, display, as_json=as_json, needs_results=results is not None)
+        is_clean = wait(app.producer, [key], {}, display, as_json=as_json)
     found = find_import(app.store, import_id, [found.queue]) or found
     if as_json and not follow:
         json_line(describe(found))

@@ -28,7 +28,6 @@ import numpy as np
 import onnxruntime
 from huggingface_hub import close_session, hf_hub_download
 from tokenizers import Tokenizer
-from tqdm import tqdm
 
 from batchq import App, BatchJob
 
@@ -38,7 +37,6 @@ MAX_TOKENS = 256
 
 app = App(spool=Path(__file__).parent / "var/embeddings")
 
-tqdm.monitor_interval = 0  # The download's progress bar would also leave a thread behind.
 definition = Tokenizer.from_pretrained(MODEL)
 definition.truncation = definition.padding = None
 tokenizer = definition.compile()

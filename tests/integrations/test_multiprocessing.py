@@ -248,7 +248,7 @@ def chatter():
 @pytest.mark.parametrize("preloads", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_pool_with_a_listener_outlasts_a_killed_worker_and_warns_if_it_loses_records(rig, preloads):
     rig.app(IMPORTS + LOGS_THROUGH_A_QUEUE)
-    pool, records = rig.start(*([] if preloads else ["--no-preload"])), rig.folder / "records"
+    pool, records = rig.start("--preload" if preloads else "--no-preload"), rig.folder / "records"
     kill(rig.until_started(rig.enqueue("chatter")))
     rig.until_started(rig.enqueue("write", "last"))
     if not preloads:

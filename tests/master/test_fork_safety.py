@@ -70,7 +70,8 @@ def test_workers_forked_while_app_threads_hold_locks_do_not_hang(rig: Rig) -> No
     rig.app(override("batchq.worker.prefetch", MAX_PREFETCH=1) + THREADS)
     ids = rig.enqueue_many("logs", [()] * 30)
     with slow_reader(rig.folder / "output"):
-        pool = rig.start("--max-jobs", "5", n=2, ready=False, before=("sh", "-c", 'exec "$@" 2>output', "sh"))
+        shell = ("sh", "-c", 'exec "$@" 2>output', "sh")
+        pool = rig.start("--preload", "--max-jobs", "5", n=2, ready=False, before=shell)
         rig.until_counts(done=len(ids), active=0)
         assert len({entry.pid for entry in rig.ledger.starts()}) > 5
         assert pool.stop() == 0
