@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
@@ -18,6 +17,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from batchq.core.gates import describe_failures
 from batchq.core.json import orjson
+from batchq.core.masking import MAX_PASSWORD, mask_passwords
 from batchq.core.run import Run
 from batchq.core.status import STATUSES, describe_status, is_celery_task, status_of
 from batchq.core.text import escape_controls, plural, span, utf8
@@ -43,14 +43,6 @@ MENU = {
 }
 #: The number of characters shown of a job's arguments, result, metadata or checkpoint.
 MAX_VALUE = 20_000
-_MAX_SECRET = 2000
-# The lookahead keeps a port from being mistaken for a password, as in http://host:80/@name.
-_USERINFO = re.compile(rf'(://[^\s:/"]{{0,256}}:)(?!\d+/)(?:[^\s"]|(?<=\\)"){{1,{_MAX_SECRET}}}@')
-_QUERY_SECRET = re.compile(r"""([?&;][\w-]{0,30}(?:password|passwd|pwd|secret|token)=)[^\s&"]+""", re.IGNORECASE)
-
-
-def mask_passwords(text: str) -> str:
-    return _QUERY_SECRET.sub(r"\1***", _USERINFO.sub(r"\1***@", text)) if "://" in text else text
 
 
 def clean(text: str) -> str:
@@ -61,9 +53,9 @@ def clean(text: str) -> str:
 
 def shorten(value: object, limit: int) -> str:
     """Cut text after masking it, because a password that is cut in half can no longer be recognized."""
-    text, window = str(value), limit + 10 * _MAX_SECRET
+    text, window = str(value), limit + 10 * MAX_PASSWORD
     if len(text) > window:
-        return f"{clean(text[:window])[:-_MAX_SECRET][:limit]}…"
+        return f"{clean(text[:window])[:-MAX_PASSWORD][:limit]}…"
     text = clean(text)
     return text if len(text) <= limit else f"{text[:limit]}…"
 

@@ -169,4 +169,5 @@ class _Removals:
 
 
 def _fields(job: Job) -> dict[str, Any]:
-    return {name: getattr(job, name) for name in ("group", "sequence", "args", "kwargs", "metadata", "typed")}
+    names = ("group", "sequence", "args", "kwargs", "metadata", "typed", "_names")
+    return {name: getattr(job, name) for name in names}

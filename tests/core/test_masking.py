@@ -1,5 +1,7 @@
 """Masking of credentials in displayed URLs and job arguments."""
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given, settings, strategies
 
@@ -9,13 +11,21 @@ from batchq.core.excerpts import shorten_text
 from batchq.core.history import stored_rows
 from batchq.core.json import orjson
 from batchq.core.masking import mask, mask_job, mask_response, mask_text
+from batchq.features.history.queries import RunFilter, find
 
 
 @pytest.mark.parametrize(
     ("url", "shown"),
     [
         ("https://example.org/hooks/order-events?shop=7&empty=", None),
-        ("https://example.org/3f2b8c1e-5d4a-4b6f-9c7e-1a2b3c4d5e6f", None),
+        ("https://example.org/3f2b8c1e-5d4a-4b6f-9c7e-1a2b3c4d5e6f", "https://example.org/***"),
+        ("https://example.org/in/k3y_of-the_shop-in_Berlin/new", "https://example.org/in/***/new"),
+        ("https://example.org/blog/how-we-made-the-queue-fast/2026", None),
+        ("https://example.org/orders?id=3f2b8c1e-5d4a-4b6f-9c7e-1a2b3c4d5e6f", None),
+        (
+            "exceeded with url: /rates?api_key=k&day=7",
+            "exceeded with url: /rates?api_key=***&day=7",
+        ),
         ("https://ann:p@ss@example.org/a", "https://***@example.org/a"),
         (
             "https://example.org/a?shop=7&api_key=k&Token=a=b#sig=x",
@@ -93,3 +103,47 @@ def test_check_for_plain_urls_never_changes_what_is_masked(target, text):
 def test_text_that_is_cut_inside_a_credential_keeps_no_part_of_it(url):
     for room in range(len(url) + 1):
         assert "Z" not in mask_text(shorten_text(url, room))
+
+
+@pytest.mark.parametrize("others", [{}, {"text": "a" * 2000}, {f"field{n}": n for n in range(90)}])
+@pytest.mark.parametrize("name", ["password", "new_Password", "accessToken", "client_secret", "API Key", "apikey"])
+def test_string_with_a_secret_name_is_masked_but_reaches_the_handler(name, others):
+    app, seen = App("memory:"), []
+
+    @app.job(result=True)
+    def create(user, token, **details):
+        seen.append((token, details[name], details["nested"]))
+        return {name: "tulip"}
+
+    with app.testing() as jobs:
+        ref = create.enqueue("ada", "tulip", **{name: "tulip"}, nested=[{name: "tulip"}], **others)
+        jobs.run_pending()
+        [run] = app.runs()
+        for shown in (run, mask_job(ref.get())):
+            assert list(shown.args) == ["ada", "***"]
+            assert (shown.kwargs[name], shown.kwargs["nested"], shown.result) == ("***", [{name: "***"}], {name: "***"})
+    assert seen == [("tulip", "tulip", [{name: "tulip"}])]
+
+
+def test_positional_password_is_masked_in_the_run_of_a_cancelled_job(monkeypatch):
+    # Without a pool's report, a removal records no arguments.
+    monkeypatch.setattr("batchq.stores.removals._level", lambda *args: "full")
+    app = App("memory:")
+    log_in = app.job(name="log_in")(lambda user, password: None)
+    with app.testing():
+        app.cancel(log_in.enqueue("ada", "tulip").id)
+        assert [run.args for run in find(app.store, RunFilter(removals=True))] == [["ada", "***"]]
+
+
+def test_values_that_only_resemble_a_credential_are_recorded_whole():
+    kwargs = {"max_tokens": "5", "token_id": "t7", "token": 3, "password": "", "key": "in/7.csv", "text": "a secret"}
+    row = orjson.dumps({"t": 1, "job": "work", "names": "token_id passenger", "args": ["t7", "Ada"], "kwargs": kwargs})
+    assert stored_rows([row], with_arguments=True) == [row]
+    assert mask(kwargs) == kwargs
+
+
+def test_celery_message_does_not_repeat_a_masked_argument():
+    job = App("memory:").call("log_in").enqueue(password="tulip").get()
+    metadata = {"celery": {"envelope": [{"kwargsrepr": "{'password': 'tulip'}"}]}, "tenant": "acme"}
+    assert mask_job(replace(job, metadata=metadata)).metadata == {"celery": "***", "tenant": "acme"}
+    assert mask_job(replace(job, metadata=metadata, kwargs={"user": "ada"})).metadata == metadata

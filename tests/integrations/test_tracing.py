@@ -164,3 +164,17 @@ def test_the_configured_propagator_decides_what_is_stored(spans, monkeypatch):
         context.detach(token)
         row = orjson.loads(jobs.run_pending()[0].claim.row)
     assert (row.get("trace"), row["otel"]) == (None, {"baggage": "tenant=7"})
+
+
+def test_exception_of_a_span_has_no_credential_of_a_url(spans: InMemorySpanExporter) -> None:
+    app = App()
+
+    @app.job(max_attempts=1)
+    def fetch(key: str) -> None:
+        raise OSError(f"503 for https://example.org/rates?api_key={key}")
+
+    with app.testing(inline=True):
+        fetch.enqueue("tulip")
+    [span] = spans.get_finished_spans()
+    assert span.events[0].attributes["exception.message"].endswith("api_key=***")
+    assert "tulip" not in span.to_json()

@@ -8,11 +8,10 @@ from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
-from batchq.core.masking import has_masked_keys, mask
+from batchq.core.masking import MASK, has_masked_keys, is_secret_name, mask, mask_passwords
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
-from batchq.dashboard.rendering import mask_passwords
 from batchq.features.history import queries as runs
 from batchq.features.imports.reports.queries import ImportRecord, ImportStats, find_import, list_imports, read_import
 from batchq.features.imports.reports.tables import (
@@ -75,7 +74,8 @@ def imports(context: Context) -> Values:
     def read() -> Values:
         table = failed_table(context.store, one, rejected_cells=can_download)
         values = context.paged(table.rows)
-        return values | {"header": table.header, "rows": [_masked(table.header, row) for row in values["rows"]]}
+        rows = [_masked(one.record, table.header, row) for row in values["rows"]]
+        return values | {"header": table.header, "rows": rows}
 
     failed = context.cached(("import", one.id, one.failed, context.number("skip")), read)
     return {
@@ -100,8 +100,10 @@ def _shown_cells(record: ImportRecord, row: list[str]) -> ShownCells:
     return ShownCells(padded[:MAX_COLUMNS], cells[width:], at_fault)
 
 
-def _masked(header: list[str], row: list[str]) -> list[str]:
+def _masked(record: ImportRecord, header: list[str], row: list[str]) -> list[str]:
     def mask_cell(column: str, cell: str) -> str:
+        if cell and (is_secret_name(column) or is_secret_name(record.parameters.get(column))):
+            return MASK
         is_json = column == "headers" or has_masked_keys(cell.encode(errors="replace"))
         value = from_cell(cell) if is_json else cell
         shown = mask({column: value})[column]
@@ -124,7 +126,7 @@ def failed_rows(context: Context, *, as_xlsx: bool) -> bytes:
 
     def check(row: list[str]) -> list[str]:
         nonlocal size
-        if _masked(table.header, row) != row:
+        if _masked(found.record, table.header, row) != row:
             raise HTTPException(403, f"Line {row[0]} may contain a credential, which the dashboard hides. {advice}")
         if (size := size + len(csv_line(row))) > MAX_DOWNLOAD:
             raise HTTPException(400, f"The table is larger than {MAX_DOWNLOAD >> 20} MiB. {advice}")
