@@ -179,7 +179,7 @@ def test_replay_lists_the_jobs_that_new_code_does_not_fit(run: Run, here: Path) 
         run("enqueue", "fulfil", "--args", arguments, "--id", f"order-{number}").ended(0)
     run("start", "orders:app", "-n", "1", "--burst").ended(0)
     before = run("jobs", "--json").out
-    assert run("check", "orders:app", "--replay").ended(0).out == "2 of 2 jobs with steps fit this code.\n"
+    assert run("check", "orders:app", "--replay").ended(0).out == "2 of 2 jobs fit this code.\n"
     (here / "changed.py").write_text(ORDERS.format(change='job.step("reserve", open, "reserved", "x")'))
     report = run("check", "changed:app", "--replay", "--json").ended(1).json
     assert (report["checked"], [one["id"] for one in report["mismatches"]]) == (2, ["order-0"])

@@ -63,11 +63,21 @@ def test_a_redact_hook_prevents_a_copy(app, calls, jobs):
         assert client.submit("/actions/enqueue", job="invoice", queue="default", copy_of=ref.id).status_code == 400
 
 
-def test_the_form_asks_before_it_enqueues_another_type(app, calls, jobs, client):
+def test_the_form_refuses_a_value_that_a_worker_would_park(app, calls, jobs, client):
+    assert client.submit("/actions/enqueue", job="invoice", args='["much"]').status_code == 400
+    assert "Warning" not in client.submit("/actions/enqueue", job="invoice", args='["2.50"]').json()["message"]
+    assert len(jobs.run_pending()) == 1
+    assert calls == [(Decimal("2.50"), None, {})]
+
+
+def test_the_form_asks_before_it_enqueues_another_type(app, jobs, client):
+    @app.job
+    def invoice(price: int): ...
+
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="(\w+)"', client.html("/enqueue?job=invoice")))
     fields["arg.price"] = "2.5"
     reply = client.submit("/actions/enqueue", **fields).json()
-    assert "price as float instead of Decimal" in reply["detail"]
+    assert "price as float instead of int" in reply["detail"]
     assert not list(app.jobs())
     client.submit("/actions/enqueue", **fields, **reply["params"])
     assert "Warning: " in client.submit("/actions/enqueue", job="invoice", args="[2.5]").json()["message"]
