@@ -12,8 +12,13 @@ from batchq.core.setting_types import DedicatedQueue
 from batchq.errors import ConfigError
 
 
-def check_dedicated(registry: Registry, settings: Settings) -> None:
-    """Raise ConfigError if a pool cannot have the dedicated workers that its settings ask for."""
+def check_pool(registry: Registry, settings: Settings) -> None:
+    """Raise ConfigError if a pool cannot have the workers that its settings ask for."""
+    _check_dedicated(registry, settings)
+    _check_concurrency(registry, settings)
+
+
+def _check_dedicated(registry: Registry, settings: Settings) -> None:
     groups = divide(settings, registry.queues())
     entries = [entry for entry in settings.dedicated if entry.queue in groups]
     if not entries:
@@ -29,8 +34,6 @@ def check_dedicated(registry: Registry, settings: Settings) -> None:
     for queue, _, concurrency in entries:
         if problem := _problem_of_entry(registry, groups[queue], settings.concurrency):
             raise ConfigError(f"dedicated: {queue} has a concurrency of {concurrency} (from {source}), but {problem}")
-    # `batchq check` asks this only of a pool with entries. Without them, it accepts what earlier releases accepted.
-    check_concurrency(registry, settings)
 
 
 def _refuse_unused_sizes(settings: Settings, entries: Iterable[DedicatedQueue]) -> None:
@@ -64,7 +67,7 @@ def _problem_of_entry(registry: Registry, group: Settings, main_concurrency: int
     return f"{_why_unfit(spec)}; {remedies}give the entry processes instead"
 
 
-def check_concurrency(registry: Registry, settings: Settings) -> None:
+def _check_concurrency(registry: Registry, settings: Settings) -> None:
     """Raise ConfigError if the main workers have a handler that cannot run concurrently."""
     main = divide(settings, registry.queues()).get(MAIN)
     spec = None if main is None else _unfit_handler(registry, main)

@@ -26,7 +26,6 @@ from batchq.core.json import orjson
 from batchq.core.payload import MAX_DEPTH, pack
 
 TAG = "$batchq"
-FLOAT_TAG = b'{"$batchq":"float"'
 #: If a value's bytes and arrays total more, they go to a blob. As Base64, less fits the default `result_max`.
 INLINE_BYTES = 32 << 10
 #: Matches what `describe` returns.

@@ -99,10 +99,10 @@ def test_invalid_item_stops_the_call_and_reports_how_many_jobs_were_enqueued(
 
 def test_on_invalid_receives_invalid_items_and_the_rest_are_enqueued(deliver: Any, recorder: RecordingStore) -> None:
     seen: list[tuple[int, str]] = []
-    stream = stream_with({3: (math.nan,), 500: 7, 999: ("u", {}, 3)})
+    stream = stream_with({3: ("u", {"ratio": math.nan}), 500: 7, 999: ("u", {}, 3)})
     sent = deliver.enqueue_many(stream, on_invalid=lambda index, error: seen.append((index, type(error).__name__)))
-    assert seen == [(3, "ValueError"), (500, "TypeError"), (999, "TypeError")]
-    assert sent.created == recorder.stats("webhooks").counts["pending"] == 997
+    assert seen == [(500, "TypeError"), (999, "TypeError")]
+    assert sent.created == recorder.stats("webhooks").counts["pending"] == 998
 
 
 def test_outage_during_the_call_reports_how_many_jobs_were_enqueued(deliver: Any, recorder: RecordingStore) -> None:
@@ -114,7 +114,7 @@ def test_outage_during_the_call_reports_how_many_jobs_were_enqueued(deliver: Any
 
 
 def test_summary_reports_created_duplicate_and_invalid_items(rig: Rig) -> None:
-    bad: dict[int, object] = {3: (math.nan,), 500: 7, 998: ({1, 2},)}
+    bad: dict[int, object] = {3: (object(),), 500: 7, 998: ({1, 2},)}
     with app_on(rig) as app:
         handler = app.call("work")
         seen: list[int] = []

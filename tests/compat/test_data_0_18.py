@@ -31,3 +31,10 @@ def test_interrupted_import_continues_as_text(deployment):
         "'1480' 'false' 'none'",
         *(f"'{number}' 'false' '1.25'" for number in range(1481, 1490)),
     ]
+
+
+def test_next_version_is_converted_and_repeats_no_row(deployment):
+    deployment.cli(*import_command(deployment, "by-order", [DAILY[0], "2,false,2.50", "3,true,3.50"]))
+    deployment.cli(*START, "by-order")
+    waiting = ["'1' 'false' '1.50'", "'2' 'true' '2.50'"]
+    assert sorted(deployment.runs()) == [*waiting, "2 False Decimal('2.50')", "3 True Decimal('3.50')"]

@@ -6,7 +6,7 @@ from batchq import App, ConfigError
 from batchq.admin.stats import slots_of
 from batchq.core import config
 from batchq.core.dedicated import MAIN, divide, largest_group, serving
-from batchq.core.pool_checks import check_concurrency, check_dedicated
+from batchq.core.pool_checks import check_pool
 
 TABLE = {"mail": {}, "hooks": {"processes": 2, "concurrency": 50}}
 QUEUES = ("default", "hooks", "mail", "reports")
@@ -65,7 +65,7 @@ def test_entry_does_not_decide_whether_a_queue_is_served():
 def test_there_are_no_main_workers_if_no_queue_is_left(app):
     settings = load(queues=["mail", "hooks"])
     assert groups(settings) == {"hooks": ("hooks", 2, 50), "mail": ("mail", 1, 1)}
-    check_dedicated(app.registry, settings)
+    check_pool(app.registry, settings)
 
 
 @pytest.mark.parametrize(
@@ -82,19 +82,19 @@ def test_size_overrides_the_entry_of_the_only_queue(flags, environ, sizes):
 
 def test_size_that_would_be_ignored_is_refused_with_flags_that_work(app):
     with pytest.raises(ConfigError, match="with --dedicated hooks:processes=3:concurrency=50 --dedicated mail:proc"):
-        check_dedicated(app.registry, load(queues=["mail", "hooks"], processes="3"))
+        check_pool(app.registry, load(queues=["mail", "hooks"], processes="3"))
     with pytest.raises(ConfigError, match="BATCHQ_PROCESSES would have no effect"):
-        check_dedicated(app.registry, load({"BATCHQ_PROCESSES": "3"}, queues=["mail"], dedicated="mail"))
+        check_pool(app.registry, load({"BATCHQ_PROCESSES": "3"}, queues=["mail"], dedicated="mail"))
 
 
 def test_refusal_of_a_size_beside_the_flag_does_not_advise_a_further_flag(app):
     with pytest.raises(ConfigError, match=r"replace -n and every --dedicated with --dedicated mail:processes=3$"):
-        check_dedicated(app.registry, load(queues=["mail"], dedicated="mail", processes="3"))
+        check_pool(app.registry, load(queues=["mail"], dedicated="mail", processes="3"))
 
 
 def test_check_of_a_table_includes_the_main_workers(app):
     with pytest.raises(ConfigError, match="concurrency: 9 jobs at once"):
-        check_dedicated(app.registry, load(dedicated="hooks", concurrency="9"))
+        check_pool(app.registry, load(dedicated="hooks", concurrency="9"))
 
 
 @pytest.mark.parametrize(
@@ -139,16 +139,16 @@ def test_bad_flag_is_refused(text, words):
 )
 def test_table_that_the_app_cannot_run_is_refused(app, text, words):
     with pytest.raises(ConfigError, match=words):
-        check_dedicated(app.registry, load(dedicated=text))
+        check_pool(app.registry, load(dedicated=text))
 
 
 def test_concurrent_main_workers_are_advised_an_entry_that_works(app):
     app.job(name="other", threads=True)(print)
     with pytest.raises(ConfigError, match="`--dedicated mail`"):
-        check_concurrency(app.registry, load(concurrency="5", dedicated="reports"))
+        check_pool(app.registry, load(concurrency="5", dedicated="reports"))
     with pytest.raises(ConfigError, match=r"by adding reports to the dedicated setting \(from .*pyproject.toml"):
-        check_concurrency(app.registry, load(concurrency="5"))
-    check_concurrency(app.registry, load(concurrency="5", dedicated="reports,mail"))
+        check_pool(app.registry, load(concurrency="5"))
+    check_pool(app.registry, load(concurrency="5", dedicated="reports,mail"))
 
 
 def test_largest_group_counts_only_served_entries():

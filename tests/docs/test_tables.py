@@ -85,7 +85,6 @@ def limits():
         constants(f"{readers}.workbook", "MAX_XML"),
         constants(f"{readers}.xls_workbook", "MAX_XLS"),
         constants(f"{readers}.workbook", "MAX_MERGED"),
-        constants(f"{readers}.parquet_rows", "MAX_PAGES") + constants(f"{readers}.parquet_footer", "MAX_FOOTER"),
         constants(f"{readers}.date_order", "MAX_ROWS"),
         constants(f"{readers}.exclusion", "MAX_LISTED"),
         constants("features.imports.reports.queries", "MAX_STORED_ROWS", "MAX_STORED_BYTES"),

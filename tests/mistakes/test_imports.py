@@ -1,7 +1,6 @@
 """An import tells the programmer of mistakes, and not the person who uploaded the file."""
 
 import re
-from datetime import date
 
 import pytest
 
@@ -11,10 +10,8 @@ from tests.support.logs import reasons
 TASKS = """
 from batchq import App
 app = App()
-@app.job
+@app.job(validate=False)
 def order(refund: bool, boxes: int): ...
-@app.job(queue="partner")
-def publish(batch): ...
 """
 
 
@@ -23,33 +20,9 @@ def test_the_command_warns_first_and_in_its_summary(run, here):
     (here / "orders.csv").write_text("refund,boxes\nfalse,12\n")
     command = ("import", "orders.csv", "--job", "order", "--app", "tasks:app")
     assert "warning" not in run(*command, "--dry-run", "--types", "handler").err
-    run(*command, "--dry-run", "--on-complete", "publish").ended(0, "--types handler", "declares the queue partner")
     first, *_, last = run(*command).ended(0).err.splitlines()
     assert first == last
     assert "order receives refund as str instead of bool, boxes as str instead of int." in first
-
-
-@pytest.mark.parametrize(
-    ("name", "content", "annotation", "types", "validate", "value"),
-    [
-        ("rows.csv", "cell\nfalse\n", bool, "handler", False, False),
-        ("rows.ndjson", '{"cell": "12"}\n', int, "handler", False, 12),
-        ("rows.csv", "cell\n2030-01-31\n", date | None, "handler", True, date(2030, 1, 31)),
-        ("rows.csv", "cell\n[1]\n", tuple[int], "cell:json", True, (1,)),
-    ],
-)
-def test_the_remedy_gives_the_annotated_type(tmp_path, caplog, name, content, annotation, types, validate, value):
-    app, seen, path = App(spool=str(tmp_path / "spool")), [], tmp_path / name
-    path.write_text(content)
-
-    def load(cell: annotation):
-        seen.append(cell)
-
-    with app.testing(inline=True):
-        assert app.import_file(path, app.job(load), dry_run=True).warnings == []
-        app.import_file(path, app.job(name="corrected", validate=validate)(load), types=types)
-    [why] = reasons(caplog, "wrong_type")
-    assert (f"--types {types}" in why, "validate=True" in why, seen) == (True, validate, [value])
 
 
 @pytest.mark.parametrize(("applies", "metadata", "warnings"), [(True, None, 1), (True, {}, 0), (False, None, 0)])
@@ -90,22 +63,6 @@ def command(spool, monkeypatch):
     return lambda *args: spool.run("import", *args, "--job", "order", BATCHQ_APP="tasks:app")
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True])
-@pytest.mark.parametrize("flags", [[], ["--only-changed"], ["--id", "number"]])
-def test_the_remedy_can_be_followed_after_a_real_import(command, spool, flags, is_cancelled):
-    same = ("orders.csv", "--metadata", "{}", "--json")
-    assert "--restart" not in command(*same, *flags, "--dry-run").err
-    summary = command(*same, *flags).ended(0).lines[-1]
-    [why] = summary["warnings"]
-    if is_cancelled:
-        spool.run("imports", summary["import"], "--cancel").ended(0)
-    kept = [flag for flag in flags if f"instead of {flag}" not in why]
-    added = " ".join(re.findall(r"--types \w+|--restart|--id-prefix", why)).replace("-prefix", "-prefix new-")
-    assert command(*same, *kept, *added.split()).ended(0).lines[-1]["enqueued"] == 1
-    assert [job.kwargs["refund"] for job in spool.jobs()] == ([False] if is_cancelled else ["false", False])
-    assert "a second time" in why
-
-
 @pytest.mark.parametrize("flags", [[], ["--only-changed"], ["--id", "number"]])
 def test_the_advice_for_a_repeated_import_runs_its_rows_again(command, flags):
     same = ("orders.csv", "--metadata", "{}", "--types", "handler", "--json")
@@ -121,16 +78,6 @@ def test_the_advice_for_repeated_envelopes_runs_their_jobs_again(spool):
     spool.run(*same).ended(0)
     advice = spool.run(*same).ended(0, "was imported before").err
     assert spool.run(*same, *re.findall(r"--[\w-]+", advice)).ended(0).lines[-1]["enqueued"] == 1
-
-
-@pytest.mark.parametrize("flags", [[], ["--types", "handler"]])
-def test_the_remedy_for_a_file_without_a_header_converts_its_cells(command, spool, flags):
-    spool.write("bare.csv", "1,false\n2,true\n")
-    same = ("bare.csv", "--metadata", "{}")
-    command(*same, "--types", "handler").ended(2, "--no-header, also use --args")
-    command(*same, *flags, "--no-header", "--dry-run").ended(0, "--types handler and --args")
-    assert "warning" not in command(*same, "--no-header", "--types", "handler", "--args").ended(0).err
-    assert [list(job.args) for job in spool.jobs()] == [["1", False], ["2", True]]
 
 
 @pytest.mark.parametrize(

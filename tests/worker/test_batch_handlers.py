@@ -12,7 +12,7 @@ import pytest
 
 from batchq import App, BatchJob, ConfigError, Dead, Retry, Snooze, State
 from batchq.core.config import Settings
-from batchq.core.pool_checks import check_concurrency
+from batchq.core.pool_checks import check_pool
 from batchq.core.record import stamp_row
 from batchq.job import Claim, pack_row
 from batchq.testing import Harness, Ran
@@ -296,14 +296,14 @@ def test_concurrent_pool_refuses_queues_with_batch_handlers() -> None:
     app, _ = app_of(lambda jobs: None, queue="bulk")
     wide = replace(Settings(), concurrency=5)
     with pytest.raises(ConfigError, match=r"handler 'load'.*is a batch handler.*start this pool with -c 1"):
-        check_concurrency(app.registry, wide)
+        check_pool(app.registry, wide)
     app.job(name="one", threads=True)(print)
     with pytest.raises(ConfigError, match="give it workers of its own with `--dedicated bulk`"):
-        check_concurrency(app.registry, wide)
-    check_concurrency(app.registry, replace(wide, queues=(("default", 1),)))
+        check_pool(app.registry, wide)
+    check_pool(app.registry, replace(wide, queues=(("default", 1),)))
     app.job(name="other", threads=True, queue="bulk")(print)
     with pytest.raises(ConfigError, match=r"give it a queue of its own \(other handlers are on bulk\)"):
-        check_concurrency(app.registry, wide)
+        check_pool(app.registry, wide)
 
 
 # -- gather

@@ -101,7 +101,7 @@ def _possible_rules(cells: list[str], accepted: list[list[str]], bad_text: str |
 def _leading_label(cells: list[str], accepted: list[list[str]], bad_text: str | None) -> list[int]:
     """Return the position of the first filled cell if it may be a label, and otherwise [].
 
-    It must stand alone, or have rejected its row in a column that has no other words.
+    It must stand alone, or be in a column without other words and have rejected its row or begin a short one.
     """
     first, *others = [place for place, cell in enumerate(cells) if cell]
     if is_null(cells[first]):
@@ -109,7 +109,8 @@ def _leading_label(cells: list[str], accepted: list[list[str]], bad_text: str | 
     if not others:
         return [first]
     column = [row[first] for row in accepted if first < len(row)]
-    is_label = cells[first] == bad_text and not any(map(_WORD.search, column))
+    is_short = len(cells) < min(map(len, accepted))
+    is_label = (is_short or cells[first] == bad_text) and not any(map(_WORD.search, column))
     return [first] if is_label else []
 
 

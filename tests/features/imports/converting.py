@@ -2,14 +2,18 @@
 
 import enum
 import functools
+from dataclasses import replace
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Literal
+from unittest import mock
 from uuid import UUID
 
 from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, PositiveFloat, PositiveInt, WrapValidator
 
 from batchq import App, Dead
+from batchq.features.imports.readers.column_types import ColumnTypes, Conversion
+from batchq.features.imports.type_chooser import TypeChooser
 from batchq.worker.runner import Runner
 from batchq.worker.session import WorkerSession
 
@@ -38,10 +42,12 @@ class Shop:
         #: A row dies if one of its values is in this list.
         self.fatal = []
 
-    def deploy(self, parameters, defaults="0.16", decorator="", **options):
+    def deploy(self, parameters, *, decorator="", conversion=None, **options):
+        """With a `conversion`, new imports use those rules of an earlier release instead of the present ones."""
+        self._conversion = conversion
         place, names = self.place, NAMES | {"receive": self._receive}
         exec(f"{decorator}\ndef load({parameters}): receive(locals())", names)
-        self.app = App(place.url, defaults=defaults, prefix=place.prefix, spool=str(place.folder / "fallback"))
+        self.app = App(place.url, prefix=place.prefix, spool=str(place.folder / "fallback"))
         self.load = self.app.job(**options)(names["load"])
         return self
 
@@ -53,8 +59,17 @@ class Shop:
 
     def send(self, text, name="in.csv", **options):
         self.place.write(name, text)
-        self.imported = self.app.import_file(self.place.folder / name, "load", **options)
+        with mock.patch.object(TypeChooser, "of", self._choose):
+            self.imported = self.app.import_file(self.place.folder / name, "load", **options)
         return self.imported.summary
+
+    def _choose(self, options, *others, present=TypeChooser.of):
+        chooser = present(options, *others)
+        if self._conversion is Conversion.NONE:
+            return replace(chooser, base=ColumnTypes(option=options.types))
+        if self._conversion is Conversion.OF_0_16:
+            return replace(chooser, base=replace(chooser.base, conversion=self._conversion))
+        return chooser
 
     def reasons(self):
         return [row[1] for row in self.imported.failed().rows]

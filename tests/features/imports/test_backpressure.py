@@ -104,20 +104,19 @@ def test_job_does_not_wait_for_ever_for_rows_that_may_need_its_permit(spool, mon
 
 
 @pytest.mark.gate
-def test_the_setting_does_not_count_rows_behind_a_limit(place, monkeypatch):
+def test_the_setting_counts_rows_behind_a_limit(place, monkeypatch):
     monkeypatch.setattr("batchq.client.producer.Producer.sleep", lambda *_: interrupt())
     with on("moved", lambda: park(place.store), once=False):
-        done = place.run("import", place.write("rows.csv", ROWS), "--job", "load", BATCHQ_MAX_PENDING="500")
-    assert "1500 jobs enqueued" in done.out
-    assert place.store.stats("default").limited == 1499
+        done = place.run("import", place.write("rows.csv", ROWS), "--job", "load", BATCHQ_MAX_PENDING="400")
+    assert "480 jobs enqueued" in done.ended(130).out
 
 
 @pytest.mark.gate
-def test_job_with_a_timeout_does_not_wait_for_rows_behind_a_limit(spool):
+def test_job_with_a_timeout_waits_for_rows_behind_a_limit(spool):
     app, imports = App(), []
     app.job(name="read", timeout=60)(lambda: imports.append(send(spool, "a.csv", park)))
     spool.store.enqueue("default", [NewJob(new_id(), pack_row("read"))])
     _, [claim] = claim_all(spool.store)
     runner = Runner(app.registry, app.settings)
     runner.call(runner.preparer.prepare(claim))
-    assert imports[0]["enqueued"] == 1000
+    assert imports[0]["enqueued"] == 480

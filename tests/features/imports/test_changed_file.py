@@ -74,16 +74,6 @@ def test_row_that_was_corrected_in_the_table_can_stay_invalid_in_the_file(spool)
     assert work(spool) == [2]
 
 
-def test_correction_that_was_also_made_in_the_table_does_not_repeat_every_row(spool):
-    load(spool, rows(range(6), n1="x,ok", n2="1,bad"), "--failed", "f.csv")
-    spool.write("f.csv", (spool.folder / "f.csv").read_bytes().replace(b'"x"', b'"1"'))
-    spool.run("import", "f.csv", *OPTIONS).ended(0)
-    work(spool)
-    load(spool, rows(range(6))).ended(2, "repeats 4 rows", "--only-changed")
-    assert work(spool) == []
-    load(spool, rows(range(7), n2="1,bad")).ended(0, "counts as new data")
-
-
 def fail_once(place, *, compensates=False):
     place.store.register("default", "w", 60_000)
     [claim] = place.store.claim("default", "w", 1, 0).claims

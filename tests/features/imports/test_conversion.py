@@ -1,4 +1,4 @@
-"""With the defaults of 0.16, an import converts its cells to the handler's annotated types."""
+"""An import converts its cells to the handler's annotated types."""
 
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -125,7 +125,6 @@ def test_every_kind_of_parameter_is_converted(shop, parameters, text, options, v
     [
         ("n: 'Missing', paid: bool", "", {"columns": ["n", "paid"]}, ("07", False), "cannot use that annotation"),
         ("db, n: int, paid: str", "@with_database", {"header": False}, ("database", "07", "no"), "its decorator"),
-        ("n: int, paid: bool", "", {"columns": ["n", "paid"], "types": "n:int"}, (7, "no"), "a list in --types"),
     ],
 )
 def test_annotated_cell_that_stays_text_is_reported(shop, parameters, decorator, options, values, cause):
@@ -139,14 +138,6 @@ def test_validate_false_keeps_the_text(shop):
     assert shop.work() == [("false",)]
     with pytest.raises(ConfigError, match="need --types"):
         shop.send("paid\nfalse\n", decimal="comma")
-
-
-def test_app_without_defaults_is_told_of_them(shop, caplog):
-    [mistake] = shop.deploy("paid: bool", defaults=None).send("paid\nfalse\n", header=True).mistakes
-    assert "App(defaults='0.16')" in mistake
-    caplog.clear()
-    assert shop.deploy("paid: bool", defaults=None).work() == [("false",)]
-    assert "App(defaults='0.16')" in caplog.text
 
 
 def test_next_file_is_refused_without_the_app_that_converted_the_last(place):
@@ -245,7 +236,7 @@ def typed_row(n: Decimal, paid: bool): ...
     ],
 )
 def test_pack_needs_validation_only_for_values_that_json_lacks(tmp_path, signature, options, n):
-    app, seen = App("memory:", defaults="0.16"), []
+    app, seen = App("memory:"), []
     (path := tmp_path / "in.csv").write_text("n;paid\n1.200;no\n2,5;maybe\n")
     job = app.job(name="load", batch=5, signature=signature, validate=options.get("validate"))
     job(lambda jobs: seen.extend(one.kwargs for one in jobs))

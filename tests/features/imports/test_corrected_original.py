@@ -34,21 +34,20 @@ def test_failed_row_can_be_deleted_while_another_is_corrected(spool):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "flags", "message"),
+    ("old", "new", "types", "rows"),
     [
-        ("1,10115", "1,10116", (), "repeats 3 rows"),
-        ("3,10115,3,ok\n", "", (), "repeats 3 rows"),
-        ("5,ok\n", "5,ok\n6,1,1,ok\n", (), "repeats 4 rows"),
-        ("bad", "ok", ("--types", "qty:float"), "options have changed"),
+        ("1,10115", "1,10116", "qty:int", 5),
+        ("3,10115,3,ok\n", "", "qty:int", 4),
+        ("5,ok\n", "5,ok\n6,1,1,ok\n", "qty:int", 6),
+        ("bad", "ok", "qty:float", 5),
     ],
 )
-def test_new_data_that_repeats_an_import_with_rejected_rows_is_refused(spool, old, new, flags, message):
+def test_rejected_row_does_not_stop_a_later_file(spool, old, new, types, rows):
     load(spool, ROWS)
     work(spool)
     path = spool.write("in.csv", ROWS.replace("many", "2").replace(old, new))
-    done = spool.run("import", path, "--job", "load", *(flags or ("--types", "qty:int")))
-    done.refused(2, message, "--failed", "--restart", "--only-changed")
-    assert work(spool) == []
+    spool.run("import", path, "--job", "load", "--types", types).ended(0, "counts as new data")
+    assert len(spool.jobs()) == rows
 
 
 def test_cell_that_a_spreadsheet_changed_in_the_original_is_not_imported(spool):
@@ -67,11 +66,11 @@ def test_next_file_is_new_once_the_table_has_been_imported(spool):
     assert work(spool) == [7]
 
 
-def test_changed_file_of_an_earlier_release_is_refused(spool):
+def test_changed_file_without_digests_runs_whole(spool):
     load(spool, ROWS)
     [digests] = spool.folder.rglob("*.rows")
     digests.unlink()
-    load(spool, ROWS.replace("many", "2")).refused(2, "1 failed rows", "--failed", "--restart")
+    load(spool, ROWS.replace("many", "2")).ended(0, "1 failed rows", "Every row is enqueued")
 
 
 @pytest.mark.parametrize("name", ["f.csv", "f.xlsx"])

@@ -7,6 +7,7 @@ import pytest
 
 from batchq.features.imports.readers import date_order, source
 from batchq.features.imports.readers.rows import InputRefused
+from tests.support.imports import split
 from tests.support.workbooks import xlsx
 
 EUROPEAN = [f"{day:02}/03/2026" for day in range(1, 32)]
@@ -84,9 +85,16 @@ def test_refusal_names_the_order_of_the_last_import(spool):
         (["07/15/83", f"12/31/{(date.today().year + 9) % 100}"], False),
     ],
 )
-def test_two_digit_year_that_may_be_a_century_late_causes_one_warning(read, cells, is_suspect):
-    warnings = []
+def test_two_digit_year_that_may_be_a_century_late_is_rejected(read, cells, is_suspect):
     text = "n,born\n" + "".join(f"1,{cell}\n" for cell in cells)
-    read.values("in.csv", text.encode(), types="born:day", date_order="mdy", warn=warnings.append)
-    expected = "04/20/68 in column born is read as 2068-04-20. If that is wrong, write the whole year."
-    assert warnings == ([expected] if is_suspect else [])
+    good, bad = split(read("in.csv", text.encode(), types="born:day", date_order="mdy"))
+    assert ("1968 or 2068" in str(bad), len(good)) == (is_suspect, 1 if is_suspect else 2)
+
+
+def test_import_doubts_the_same_years_after_new_year(read):
+    text = b"n,born\n1,07/15/83\n2,04/20/38\n"
+    rejected = [
+        split(read("in.csv", text, types="born:day", date_order="mdy", began=date(year, 1, 1)))[1]
+        for year in (2027, 2028)
+    ]
+    assert list(map(len, rejected)) == [1, 0]

@@ -75,7 +75,7 @@ def test_second_host_offers_a_dropped_duplicate_again(place):
 def test_old_files_do_not_stop_their_folder(spool):
     def cron(annotation, *flags):
         source = f"@app.job\ndef load(n: int, amount: {annotation}): ...\n"
-        spool.write(f"tasks_{annotation}.py", "import batchq\napp = batchq.App(defaults='0.16')\n" + source)
+        spool.write(f"tasks_{annotation}.py", "import batchq\napp = batchq.App()\n" + source)
         files = sorted(path.name for path in spool.folder.glob("*.csv"))
         return spool.run("import", *files, "--app", f"tasks_{annotation}:app", "--job", "load", *flags)
 

@@ -149,7 +149,7 @@ def test_row_runs_once_its_rule_is_removed(place):
 
 @pytest.mark.parametrize("in_table", [True, False])
 def test_rejected_row_is_corrected_beside_excluded_ones(place, in_table):
-    shop = Shop(place).deploy("day: date, payee: str, amount: int", "0.17")
+    shop = Shop(place).deploy("day: date, payee: str, amount: int")
     text = f"{HEADER}Total,,0\n2026-03-01,Bakery,four\n2026-03-02,Gym,6\nTotal,,6\n"
     counts = shop.send(text, exclude_rows="Day=Total").counts
     assert (counts.excluded, counts.rows, len(shop.reasons())) == (2, 2, 1)
@@ -161,7 +161,7 @@ def test_rejected_row_is_corrected_beside_excluded_ones(place, in_table):
 
 
 def test_packs_leave_out_excluded_rows(place):
-    shop = Shop(place).deploy("rows", "0.17", batch=100)
+    shop = Shop(place).deploy("rows", batch=100)
     summary = shop.send(f"{HEADER}{ROWS}Total,,65.20\n", pack=True, exclude_rows="Day=Total")
     assert (summary.counts.enqueued, summary.counts.excluded, len(place.jobs())) == (2, 1, 1)
     assert "65.20" not in repr(place.jobs()[0].kwargs) + repr(place.jobs()[0].args)
@@ -195,7 +195,7 @@ def test_suggested_rules_leave_out_the_footer(spool, footer, rules):
     name = spool.write("in.csv", f"{HEADER}{ROWS}{footer}\n")
     told = spool.run("import", name, *BOOK, "--dry-run").err
     assert suggested(told)[1::2] == rules
-    assert ("to accept" in told) == (rules == ["Day="])
+    assert "to accept" not in told
     assert (spool.run("import", name, *BOOK, *suggested(told)).code, payees(spool)) == (0, PAYEES)
 
 
@@ -250,7 +250,7 @@ def test_refusal_of_a_new_rule_names_the_one_remedy_that_works(spool):
 
 
 def test_new_rule_warns_of_the_dead_rows_that_stay_in_the_last_import(spool):
-    shop = Shop(spool).deploy("n: int", "0.17")
+    shop = Shop(spool).deploy("n: int")
     shop.fatal.append(1)
     shop.send("n\n1\n2\n99\n")
     shop.work()
@@ -264,7 +264,7 @@ WITH_TOTAL = "n,color\n1,red\n2,pink\n3,red\nTotal,\n"
 @pytest.fixture
 def failing(place):
     """A finished import with a dead row and a rejected total."""
-    shop = Shop(place).deploy("n: int, color: str", "0.17")
+    shop = Shop(place).deploy("n: int, color: str")
     shop.fatal.append("pink")
     with pytest.warns(UserWarning, match="may hold totals"):
         shop.send(WITH_TOTAL)
@@ -292,7 +292,7 @@ def test_correction_with_a_new_rule_ends_the_rejection_of_the_total(failing, in_
 
 @pytest.mark.filterwarnings("ignore:.*may hold totals")
 def test_row_beside_the_total_is_corrected_with_a_new_rule(spool):
-    shop = Shop(spool).deploy("n: int, color: str", "0.17")
+    shop = Shop(spool).deploy("n: int, color: str")
     shop.send("n,color\n1,red\nfour,red\nTotal,\n")
     first = shop.imported.id
     shop.send("n,color\n1,red\n4,red\nTotal,\n", exclude_rows="n=Total")
@@ -301,7 +301,7 @@ def test_row_beside_the_total_is_corrected_with_a_new_rule(spool):
 
 @pytest.mark.filterwarnings("ignore:.*may hold totals")
 def test_rows_below_an_excluded_subtotal_are_compared_with_their_own_old_cells(spool):
-    shop = Shop(spool).deploy("n: int, code: str", "0.17")
+    shop = Shop(spool).deploy("n: int, code: str")
     shop.send("n,code\n1,a\nTotal,\ntwo,b\n3,c\nfour,007\n5,e\n")
     shop.work()
     counts = shop.send("n,code\n1,a\nTotal,\n2,b\n3,c\n4,7\n5,e\n", exclude_rows="n=Total").counts
@@ -310,7 +310,7 @@ def test_rows_below_an_excluded_subtotal_are_compared_with_their_own_old_cells(s
 
 @pytest.mark.filterwarnings("ignore:.*may hold totals")
 def test_row_below_an_excluded_subtotal_replaces_its_own_dead_job(spool):
-    shop = Shop(spool).deploy("n: int, color: str", "0.17")
+    shop = Shop(spool).deploy("n: int, color: str")
     shop.fatal += ["pink", "grey"]
     shop.send("n,color\n1,red\nTotal,\n2,pink\n3,red\n4,grey\n5,red\n")
     shop.work()
@@ -320,14 +320,14 @@ def test_row_below_an_excluded_subtotal_replaces_its_own_dead_job(spool):
 
 
 def test_corrected_row_is_not_excluded_for_its_old_cells(spool):
-    shop = Shop(spool).deploy("n: int, color: str", "0.17")
+    shop = Shop(spool).deploy("n: int, color: str")
     shop.send("n,color\n1,red\n,blue\n")
     shop.send("n,color\n1,red\n3,blue\n", exclude_rows="n=")
     assert (shop.work(), shop.reasons()) == ([(1, "red"), (3, "blue")], [])
 
 
 def test_doubtful_correction_of_a_row_that_matched_a_rule_is_reported(spool):
-    shop = Shop(spool).deploy("n: int, code: str", "0.17")
+    shop = Shop(spool).deploy("n: int, code: str")
     shop.send("n,code\n1,a\n,007\n")
     counts = shop.send("n,code\n1,a\n3,7\n", exclude_rows="n=").counts
     assert (counts.rejected, counts.excluded, shop.imported.progress().rejected) == (1, 0, 1)
@@ -378,4 +378,4 @@ def test_customer_is_not_shown_the_rule(spool):
         warnings.simplefilter("always")
         summary = Shop(spool).deploy("**row").send("Doc. No,n\n1,1\nTotal,1\n")
     assert summary.warnings == ["in.csv: line 3 has the cell 'Total' and may hold totals. It is read like any row."]
-    assert str(raised[0].message).endswith("--exclude-rows 'Doc. No=Total'")
+    assert str(raised[0].message).endswith("--exclude-rows 'Doc. No=Total' (In Python: exclude_rows=)")

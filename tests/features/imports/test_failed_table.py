@@ -25,7 +25,7 @@ def correct_with_types(app, file, edits, **options):
     """Let the rows die as text, and import their edited table with types. Return the prices and the reasons."""
     prices = []
 
-    @app.job(name="save", max_attempts=1)
+    @app.job(name="save", max_attempts=1, validate=False)
     def save(station: str, price: float):
         prices.append(round(price, 3))
 

@@ -17,7 +17,7 @@ app = App()
 def row(price: Decimal, day: date, at: datetime | None, owner: UUID | None): ...
 
 app.job(name="single", validate=True)(row)
-app.job(name="unvalidated")(row)
+app.job(name="unvalidated", validate=False)(row)
 
 @app.job(batch=10, signature=row, validate=True)
 def batched(jobs): ...

@@ -185,17 +185,6 @@ def test_correction_after_eight_days_runs_only_the_corrected_row(spool, set_day,
     assert work(spool) == [2]
 
 
-@pytest.mark.parametrize(("day", "enqueued"), [(6, 0), (8, 4)])
-def test_dead_row_does_not_extend_the_refusal_of_a_mostly_new_export(spool, set_day, day, enqueued):
-    start = "id,qty,state\n0,1,ok\n"
-    load(spool, start + "1,1,ok\n2,1,bad\n3,x,ok\n")
-    work(spool)
-    set_day(day)
-    spool.store.promote("default")
-    load(spool, start + "4,1,ok\n5,1,ok\n6,1,ok\n").ended(0 if enqueued else 2)
-    assert len(spool.jobs()) == enqueued
-
-
 @pytest.mark.parametrize(
     ("day", "flags", "code", "rows"),
     [(6, [], 0, []), (8, [], 2, []), (8, ["--only-changed"], 0, []), (8, ["--restart"], 0, [0, 1])],

@@ -10,17 +10,16 @@ from batchq import App
 
 
 @pytest.mark.parametrize(
-    ("cell", "value", "warns"),
-    [("49,- €", "49", False), ("€ 1.299,-", "1299", False), ("14,10- €", "-14.10", False), ("49,-", "-49", True)],
+    ("cell", "values"), [("49,- €", ["49"]), ("€ 1.299,-", ["1299"]), ("14,10- €", ["-14.10"]), ("49,-", [])]
 )
-def test_dash_after_the_decimal_mark(spool, cell, value, warns):
+def test_dash_after_the_decimal_mark(spool, cell, values):
     file = spool.write("a.csv", f"name;price\nchair;{cell}\n")
     summary = spool.imported(file, "--job", "load", "--types", "price:decimal", "--decimal", "comma")
-    assert spool.jobs()[0].kwargs["price"] == value
-    assert ("read as negative" in summary["err"]) is warns
+    assert [job.kwargs["price"] for job in spool.jobs()] == values
+    assert ("can be a minus or mean no cents" in summary["err"]) == (not values)
 
 
-def test_validation_warns_once_of_a_dash_after_the_decimal_mark(caplog):
+def test_validation_refuses_a_dash_after_the_decimal_mark(caplog):
     app, prices = App(), []
 
     @app.job(validate=True)
@@ -30,8 +29,8 @@ def test_validation_warns_once_of_a_dash_after_the_decimal_mark(caplog):
     with app.testing() as harness:
         load.enqueue_many([("49,-",), ("50,-",)])
         harness.run_pending()
-    assert prices == [-49, -50]
-    assert caplog.text.count("read as negative") == 1
+    assert prices == []
+    assert "can be a minus or mean no cents" in caplog.text
 
 
 def import_and_correct(spool, file, *options):
@@ -59,7 +58,6 @@ def test_corrected_row_reads_a_text_formula_like_the_other_rows(spool):
     assert [job["zip"] for job in import_and_correct(spool, file, "--types", "n:int")] == ["00501", "00544"]
 
 
-LATE_UTF8 = ("id,name\n" + "1,Jürgen Müller\n" * 20_000).encode("cp1252") + "2,Müller\n".encode()
 SUMMARY = "Statement\n\nFrom;Balance;Currency\n01.03.2026;950,00;EUR\n\nBooked;Amount;Currency\n"
 NOTES = "Title,Yield\nMeasure,Percent\nScale,1\nRegion,NA\nSource,Table B7\nPeriod,Yield10\n"
 
@@ -67,11 +65,10 @@ NOTES = "Title,Yield\nMeasure,Percent\nScale,1\nRegion,NA\nSource,Table B7\nPeri
 @pytest.mark.parametrize(
     ("content", "warning"),
     [
-        pytest.param(LATE_UTF8, "later rows may be UTF-8", marks=pytest.mark.gate),
         (SUMMARY + "10.03.2026;-1,50;EUR\n" * 10, "--skip-lines 5"),
         (NOTES + "".join(f"{year}-01-31,2.5\n" for year in range(1950, 2020)), "--skip-lines 6"),
     ],
-    ids=["late change of encoding", "summary above the table", "number among the notes"],
+    ids=["summary above the table", "number among the notes"],
 )
 def test_doubtful_file_gets_a_warning(spool, content, warning):
     assert warning in spool.imported(spool.write("a.csv", content), "--job", "load", "--dry-run")["err"]

@@ -16,7 +16,7 @@ CORRECTED = FILE.replace("x", "1")
     [
         (FILE, (), 2, "would resume", "0 jobs enqueued"),
         (CORRECTED, (), 3, "would correct", "1 jobs enqueued"),
-        (CORRECTED + "4,1\n", (), 4, "otherwise refuse the file: The last import", "Nothing was enqueued"),
+        (CORRECTED + "4,1\n", (), 4, "otherwise enqueue every row", "4 jobs enqueued"),
         (FILE, ("--priority", "1"), 2, "would refuse", "the options have changed"),
         (FILE, ("--restart",), 2, "", "2 jobs enqueued"),
         (FILE + "4,1\n", ("--only-changed",), 1, "", "1 jobs enqueued"),

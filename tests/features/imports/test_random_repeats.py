@@ -32,8 +32,8 @@ class Scenario:
         self.rows = range(rng.randint(3, 40))
         self.refused = set()
         self.name = f"load{seed}"
-        #: With the newer defaults, the annotations take the place of a list of types.
-        self.types = None if app.registry.defaults.converts_rows else "number:int,count:int"
+        #: Without a list, the annotations give the types.
+        self.types = None if seed % 2 else "number:int,count:int"
         app.job(name=self.name, queue=self.name, group=self.group)(load)
         self.path = self.write(folder)
         self.exclude_rows = self.add_subtotals() if self.kind == "csv" else None
@@ -144,5 +144,5 @@ class Scenario:
 @pytest.mark.parametrize("seed", asked_seeds("0-19"))
 def test_each_row_is_one_job_or_one_rejection(place, seed, monkeypatch):
     settings = {"prefix": place.prefix, "spool": str(place.folder / "fallback"), "durability": "process"}
-    with App(place.url, defaults="0.16" if seed % 2 else None, **settings) as app:
+    with App(place.url, **settings) as app:
         Scenario(app, place.folder, seed, monkeypatch).play()

@@ -8,7 +8,7 @@ import pytest
 
 from batchq.cli.import_ import wait
 from batchq.features.imports.corrections.spreadsheet import is_reformatted
-from batchq.features.imports.readers import parquet_footer
+from batchq.features.imports.readers.column_types import Conversion
 from batchq.features.imports.readers.records import long_numbers
 from batchq.features.imports.readers.rows import InputRefused
 from tests.features.imports.converting import Shop
@@ -40,19 +40,13 @@ def test_lone_json_number_with_many_digits_is_found():
     assert long_numbers(LONG.encode()) == {0: LONG}
 
 
-@pytest.mark.parametrize(("rows", "values"), [(0, 5), (-1, 0)])
-def test_parquet_group_with_values_must_have_rows(rows, values):
-    with pytest.raises(ValueError, match="has values but no rows"):
-        parquet_footer._count_rows([{3: rows, 1: [{3: {5: values}}]}])
-
-
 def test_long_cell_is_never_taken_for_a_reformatted_number():
     assert is_reformatted("0" * 5 + "1", "1")
     assert not is_reformatted("0" * 400 + "1", "1")
 
 
 def test_ignored_column_can_have_a_type(shop):
-    shop.deploy("n", None).send("n\n1\n", types="n:int,absent:int", ignore_extra=True)
+    shop.deploy("n").send("n\n1\n", types="n:int,absent:int", ignore_extra=True)
     assert shop.work() == [(1,)]
 
 
@@ -102,16 +96,16 @@ def test_emptied_json_row_is_rejected_again(shop):
     assert shop.reasons() == ["the row is empty"]
 
 
-def test_validator_of_an_import_that_began_with_earlier_defaults_gets_a_remedy(shop):
+def test_validator_of_an_import_that_began_with_earlier_rules_gets_a_remedy(shop):
     parameters = "price: Annotated[Decimal, BeforeValidator(german)]"
     text = "price;n\n" + "19,90;1\n" * 600
     with on("moved", interrupt), suppress(KeyboardInterrupt):
-        shop.deploy(f"{parameters}, n").send(text)
-    [why] = shop.deploy(f"{parameters}, n", "0.17").send(text).mistakes
+        shop.deploy(f"{parameters}, n", conversion=Conversion.OF_0_16).send(text)
+    [why] = shop.deploy(f"{parameters}, n").send(text).mistakes
     assert "The file keeps the types with which its import began" in why
 
 
 def test_file_without_header_or_valid_first_rows_records_no_types(shop):
     options = {"header": False, "positional": True, "allow_rejects": True}
-    shop.deploy("n: int, price: Decimal", "0.17").send("x,1\n" * 1000 + "1,2.50\n", **options)
+    shop.deploy("n: int, price: Decimal").send("x,1\n" * 1000 + "1,2.50\n", **options)
     assert (shop.imported.progress().record.types, shop.work()) == ({}, [(1, Decimal("2.50"))])

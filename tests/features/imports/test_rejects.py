@@ -39,7 +39,7 @@ def test_rejects_file_represents_undecodable_and_long_rows(spool: ImportFolder) 
     spool.write("long.csv", f"a,b\n{long}\n")
     found = []
     for name in ("bytes.csv", "wide.csv", "long.csv"):
-        spool.imported(name, "--job", "echo")
+        spool.imported(name, "--job", "echo", "--encoding", "utf-8")
         [line] = (spool.folder / f"{name}.rejects.ndjson").read_bytes().splitlines()
         found.append({key: value for key, value in json.loads(line).items() if key.startswith("raw")})
     assert found == [

@@ -69,11 +69,15 @@ def test_monthly_export(spool, monkeypatch, end, enqueued, warning):
 
 
 @pytest.mark.parametrize("flags", [(), ("--name", "stock", "--group", "acme")])
-def test_correction_warns_once_a_later_file_was_imported(spool, flags):
+def test_table_needs_restart_once_a_later_file_was_imported(spool, flags):
     load(spool, "id,qty\n0,1\n1,x\n", "--failed", "failed.csv", *flags)
-    assert "no longer the last" not in spool.run("import", "failed.csv", *OPTIONS).err
+    assert "later version" not in spool.run("import", "failed.csv", *OPTIONS).err
     export(spool, 3, *flags)
-    assert "no longer the last" in spool.run("import", "failed.csv", *OPTIONS).err
+    spool.write("failed.csv", (spool.folder / "failed.csv").read_bytes().replace(b'"x"', b'"9"'))
+    spool.run("import", "failed.csv", *OPTIONS).ended(2, "A later version of the file has been imported")
+    assert 9 not in [job.kwargs["qty"] for job in spool.jobs()]
+    spool.run("import", "failed.csv", *OPTIONS, "--restart").ended(0)
+    assert 9 in [job.kwargs["qty"] for job in spool.jobs()]
 
 
 def export_with_dead_rows(place, rows):

@@ -119,7 +119,12 @@ def test_import_interrupted_in_0_1_resumes_with_the_parsing_rules_of_0_1(spool):
         state = ("--state-dir", "new") if name == "clean" else ()
         assert [spool.imported(*args, *state)["earlier"] for _ in range(2)] == [480, 1000]
         assert [job.kwargs["n"] for job in spool.jobs(name)] == list(range(1000))
-    assert spool.imported("messy.csv", "--job", "echo", "--types", "n:int", "--restart")["enqueued"] == 1002
+    assert (
+        spool.imported("messy.csv", "--job", "echo", "--types", "n:int", "--restart", "--encoding", "cp1252")[
+            "enqueued"
+        ]
+        == 1002
+    )
 
 
 class NullObserver:

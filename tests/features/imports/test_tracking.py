@@ -315,8 +315,8 @@ def test_numbers_in_a_corrected_workbook_do_not_need_the_decimal_comma(app):
 
 def test_dry_run_warns_about_rows_that_the_worker_would_refuse(app):
     write("c.csv", "id;full_name;balance;joined\n1;A;1;31.01.2026\n2;B;2;01.02.2026\n")
-    with pytest.warns(UserWarning, match=r"line 3 .* kwargs.joined|1 rows .*--types handler") as warnings:
-        app.import_file("c.csv", "load", dry_run=True)
+    with pytest.warns(UserWarning, match=r"line 3 .* kwargs.joined|1 rows would fail") as warnings:
+        app.import_file("c.csv", "load", dry_run=True, types="id:int")
     assert len(warnings) == 2
 
 

@@ -1,11 +1,13 @@
 """An import that does what it was told, but probably not what was meant, says so."""
 
 import io
+from contextlib import nullcontext
 
 import pytest
 from arro3.core import Array, DataType, Table
 from arro3.io import write_parquet
 
+from batchq import ImportRefused
 from tests.features.imports.converting import Shop
 from tests.features.imports.helpers import load, purge, work
 
@@ -52,12 +54,11 @@ def test_follow_warns_of_cancelled_rows(spool, removed):
         ("run=7/export", "sku, run=0", {}, None),
     ],
 )
-def test_column_in_the_name_of_a_parquet_folder_causes_a_warning(spool, recwarn, folder, parameters, rename, lost):
+def test_column_in_the_name_of_a_parquet_folder_refuses_the_file(spool, folder, parameters, rename, lost):
     path = spool.folder / folder / "part-0.parquet"
     path.parent.mkdir(parents=True)
     write_parquet(Table.from_pydict({"sku": Array(["a"], DataType.string())}), file := io.BytesIO())
     path.write_bytes(file.getvalue())
-    imported = Shop(spool).deploy(parameters).app.import_file(path, "load", rename=rename)
-    warned = [str(one.message) for one in recwarn if one.category is UserWarning]
-    assert (imported.summary.counts.enqueued, len(warned)) == (1, bool(lost))
-    assert all(f"folders are not read: {lost}." in message for message in warned)
+    with pytest.raises(ImportRefused, match=f"not read: {lost}") if lost else nullcontext():
+        Shop(spool).deploy(parameters).app.import_file(path, "load", rename=rename)
+    assert len(spool.jobs()) == (not lost)

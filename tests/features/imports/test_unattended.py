@@ -1,6 +1,7 @@
 """What an unattended import tells its operator and its developer: exit codes, remedies and progress."""
 
 import logging
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -56,11 +57,10 @@ def test_unreadable_cells_are_explained_once_for_each_column(spool):
     assert advice == [f"to accept other spellings in column {column}, {remedy}" for column in ("qty", "day")]
 
 
-@pytest.mark.parametrize(("defaults", "remedy"), [("0.17", RECIPE), ("0.16", "annotate its parameter as str")])
-def test_remedy_is_logged_for_the_developer_and_kept_from_the_customer(shop, caplog, defaults, remedy):
+def test_remedy_is_logged_for_the_developer_and_kept_from_the_customer(shop, caplog):
     with caplog.at_level(logging.WARNING):
-        summary = shop.deploy("n: int, day: date", defaults).send("n,day\n1,2019.04.19.\n2,2026-01-01\n")
-    assert remedy in caplog.text
+        summary = shop.deploy("n: int, day: date").send("n,day\n1,2019.04.19.\n2,2026-01-01\n")
+    assert RECIPE in caplog.text
     assert "2019" not in caplog.text
     assert summary.warnings == []
     assert shop.reasons() == ["column day: expected a date such as 2026-01-31, found '2019.04.19.'"]
@@ -68,7 +68,7 @@ def test_remedy_is_logged_for_the_developer_and_kept_from_the_customer(shop, cap
 
 def test_refusal_has_the_remedy_only_in_a_note(shop):
     with pytest.raises(ImportRefused) as raised:
-        shop.deploy("n: int, day: date", "0.17").send("n,day\n" + "1,2019.04.19.\n" * 30)
+        shop.deploy("n: int, day: date").send("n,day\n" + "1,2019.04.19.\n" * 30)
     assert "validator" not in str(raised.value)
     assert RECIPE in raised.value.__notes__[-1]
 
@@ -84,15 +84,15 @@ def test_refusal_has_the_remedy_only_in_a_note(shop):
         ("Annotated[int, BeforeValidator(lambda cell: Decimal(cell.replace(',', '.')) * 100)]", "19,90", False),
     ],
 )
-def test_validator_that_contradicts_the_spelling_of_its_column_is_reported(shop, annotation, cell, misreads):
-    summary = shop.deploy(f"tax: Decimal, value: {annotation}", "0.17").send(f"tax;value\n0,5;{cell}\n")
-    assert (summary.counts.enqueued, summary.warnings) == (1, [])
-    assert ["the validator of value gives other values" in why for why in summary.mistakes] == [True] * misreads
+def test_validator_that_contradicts_the_spelling_of_its_column_refuses_the_file(shop, annotation, cell, misreads):
+    with pytest.raises(ImportRefused, match="the validator of value misreads") if misreads else nullcontext():
+        shop.deploy(f"tax: Decimal, value: {annotation}").send(f"tax;value\n0,5;{cell}\n")
+    assert len(shop.work()) == (not misreads)
 
 
 @pytest.mark.parametrize("text", ["n,email\n1,\n2,A\n", '{"n": 1, "email": null}\n{"n": 2, "email": "A"}\n'])
 def test_row_on_which_the_key_function_fails_is_rejected(shop, text):
-    shop.deploy("n: int, email: str | None", "0.17", unique=lambda n, email: email.lower()).send(text, "in.txt")
+    shop.deploy("n: int, email: str | None", unique=lambda n, email: email.lower()).send(text, "in.txt")
     assert shop.work() == [(2, "A")]
     assert shop.reasons()[0].startswith("unique: the function failed on these arguments with AttributeError")
 

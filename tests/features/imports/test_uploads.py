@@ -110,12 +110,12 @@ def test_other_owners_and_names_are_not_compared(spool):
 
 
 @pytest.mark.parametrize("name", [None, "stock"])
-def test_group_alone_does_not_start_a_new_series_of_files(spool, name):
+def test_file_of_another_group_is_not_compared(spool, name):
     site = Site(spool)
-    for count, group in enumerate((None, "day", "night", "day", None), 1):
-        imported = site.upload(table(count), name, group=group, only_changed=True)
-        assert imported.summary.counts.enqueued == 1
-        assert ("another group" in str(imported.warnings)) == (count > 1)
+    groups = (None, "acme", "acme", "initech")
+    sent = [site.upload(table(count), name, group=group, only_changed=True) for count, group in enumerate(groups, 1)]
+    assert [one.summary.counts.enqueued for one in sent] == [1, 2, 1, 4]
+    assert "another group" in str(sent[-1].warnings)
 
 
 def test_unique_keys_of_owners_do_not_collide(spool):
@@ -147,7 +147,7 @@ def test_other_host_does_not_repeat_an_interrupted_import_with_other_options(pla
     with on("moved", interrupt), pytest.raises(KeyboardInterrupt):
         site.upload(table(600), restart=True)
     with pytest.raises(ConfigError, match="options have changed"):
-        site.upload(table(600), host="b", types=None)
+        site.upload(table(600), host="b", priority=1)
     assert site.upload(table(600), host="b").summary.counts.earlier == 480
 
 
@@ -297,7 +297,7 @@ def test_progress_follows_the_rows_and_does_not_fall_when_resumed(spool, monkeyp
         ),
         (
             "qty,id\n1,Привет мир\n".encode("cp1251"),
-            "The text is not UTF-8 and does not look like Windows-1252. Saving the file as UTF-8 or xlsx avoids this.",
+            'Line 2 is not UTF-8, so its letters are ambiguous. Save the file as "CSV UTF-8" or xlsx, or name its encoding.',
         ),
         (
             "id,qty,qty\na,1,2\n",

@@ -1,12 +1,19 @@
-"""The words that mark a row of totals. They only cause a warning or advice, and never leave a row out."""
+"""The words that mark a row of totals. A word alone only causes a warning or advice."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from operator import add
 
+from batchq.core.cells import Numbers
+
+IS_TOTAL = "the row is a total of the rows above it. Delete it, or use --exclude-rows"
 #: The start of the advice that ends a warning about totals.
 LEAVE_OUT = " To leave out such rows"
+#: The first total is sought in this many rows, because summing makes a row 30% slower.
+_MAX_SUMMED = 10_000
 
 _WORDS = (
     *("Total", "Totals", "Subtotal", "Grand total", "Sum"),
@@ -31,3 +38,39 @@ TOTAL_WORD = re.compile(rf"^(?:{_ANY_WORD})\b|\b(?:{_ANY_WORD}):?$", re.IGNORECA
 def has_total(cells: Iterable[object]) -> bool:
     """Return whether a row has a cell that consists of a word for totals. Some cells may have been converted."""
     return any(type(cell) is str and cell in TOTALS for cell in cells)
+
+
+class Sums:
+    """Finds totals. The first must add up, and have a word for totals or only numbers. Later ones need the word."""
+
+    def __init__(self, columns: Sequence[tuple[int, Numbers]]) -> None:
+        self._columns = columns
+        self._sums = [0.0] * len(columns)
+        self._rows = 0
+        self._has_found = False
+
+    def is_total(self, cells: Sequence[str]) -> bool:
+        if self._has_found:
+            return _has_word(cells)
+        if self._rows > _MAX_SUMMED:
+            return False
+        numbers = [_number(cells[place], column) for place, column in self._columns]
+        if all(not one or abs(one - total) < 0.005 for one, total in zip(numbers, self._sums, strict=True)):
+            filled = sum(map(bool, cells))
+            is_bare = not cells[0] and filled == sum(bool(cells[place]) for place, _ in self._columns)
+            self._has_found = self._rows > 1 and any(numbers) and (is_bare or _has_word(cells))
+        self._rows += 1
+        self._sums = list(map(add, self._sums, numbers))
+        return self._has_found
+
+
+def _has_word(cells: Sequence[str]) -> bool:
+    return TOTAL_WORD.search(next(filter(None, cells), "")) is not None
+
+
+def _number(text: str, column: Numbers) -> float:
+    """Like a spreadsheet's sum, this takes any other text for 0."""
+    if column.style != "comma" or type(text) is not str:
+        with suppress(ValueError):
+            return float(text or 0)
+    return float(column.parse(text, column.style or "point") or 0)

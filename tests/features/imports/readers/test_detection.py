@@ -1,7 +1,6 @@
 """Detecting the layout, encoding and value formats of a file, and refusing ambiguous files."""
 
 import csv
-import gzip
 import io
 import json
 from contextlib import suppress
@@ -124,15 +123,6 @@ def test_ambiguous_file_is_refused_until_an_option_resolves_it(spool, name, data
     assert spool.store.queues() == []
     spool.run(*args, *option.split()).ended(0)
     assert spool.jobs()[0].kwargs == first
-
-
-@pytest.mark.gate
-def test_encoding_is_decided_from_the_whole_file(spool):
-    data = gzip.compress(b"Title\nid;name\n" + (b"1;" + b"x" * 1000 + b"\n") * 600 + b"2;Zo\xeb\n")
-    args = (spool.write("f.csv.gz", data), "--job", "echo")
-    assert 'csv, cp1252, gzip, delimiter semicolon, quote ", starting at line 2' in spool.imported(*args)["err"]
-    assert spool.imported(*args, "--encoding", "windows-1252")["earlier"] == 601
-    assert [job.kwargs["name"] for job in spool.jobs()][600:] == ["Zoë"]
 
 
 def test_character_split_between_blocks_is_utf8(read):
@@ -261,7 +251,6 @@ def test_file_without_a_header_is_refused(read, text):
         ("status,cost\nPaused,4\nTotal: Account,4\n", "'Total: Account' and may hold totals"),
         pytest.param("status,cost\n" + "Paused,4\n" * 2000 + "SUMME: Konto,4\n", "may hold totals", id="late total"),
         ("id   name\n1    Ann\n", "delimiter"),
-        ("a\nPlze\xf2\n", "cp1250 or iso8859-2: Plzeň"),
         ('{"a": [1234.123456789012345678]}', "digits of 1234.123456789012345678"),
         ('{"id": [1, 2], "name": ["Ann", "Bo"]}', "may hold a table"),
     ],
@@ -344,7 +333,6 @@ def test_regional_formats_are_converted(read, kind, cells, values):
     [
         ("float", ["1.200", "7"], "decimal", "comma", 1200),
         ("int", ["1.000"], "decimal", "point", 1),
-        ("float", ["1.5", "2,5"], "decimal", "point", 1.5),
         ("date", ["03/04/2026"], "date_order", "mdy", "2026-03-04"),
         ("date", ["13/04/2026", "04/13/2026"], "date_order", "dmy", "2026-04-13"),
         ("date", ["26/04/13"], "date_order", "ymd", "2026-04-13"),

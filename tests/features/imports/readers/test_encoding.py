@@ -1,7 +1,8 @@
-"""Detecting and decoding text encodings."""
+"""A byte order mark decides a text's encoding, then the option. Any other text must be UTF-8."""
 
 from __future__ import annotations
 
+import gzip
 import json
 
 import pytest
@@ -17,9 +18,10 @@ from tests.support.imports import Reader, split
         ("utf-16", None),
         ("utf-32", None),
         ("utf-16-le", "utf-16-le"),
+        ("utf-8-sig", "cp1252"),
+        ("utf-16", "cp1252"),
         ("utf-16-le", None),
         ("utf-16-be", None),
-        ("cp1252", None),
         ("cp1252", "cp1252"),
         ("shift_jis", "shift_jis"),
         ("iso2022_jp", "iso2022_jp"),
@@ -27,7 +29,7 @@ from tests.support.imports import Reader, split
     ],
 )
 @pytest.mark.parametrize("kind", ["csv", "ndjson", "json"])
-def test_detected_or_declared_encoding_is_decoded(read: Reader, encoding: str, declared: str | None, kind: str) -> None:
+def test_marked_or_declared_encoding_is_decoded(read: Reader, encoding: str, declared: str | None, kind: str) -> None:
     text = (
         "Größe"
         if encoding in ("cp1252", "cp037")
@@ -88,98 +90,33 @@ def column(words, encoding):
 
 
 @pytest.mark.parametrize(
-    "words",
-    [
-        "Genève Besançon Nîmes Orléans l\u2019Haÿ Cœuvres",
-        "München Köln Gießen 12°C 5€ 30m² „Grüße“",
-        "Málaga Logroño ¿Qué? Nº5 Córdoba",
-        "São Guimarães Camões Bragança",
-        "Tromsø Ålesund Bærum",
-        "Reykjavík Þórshöfn Ísafjörður",
-    ],
-)
-def test_western_text_is_read_without_a_warning(read, words):
-    rows = read.values("f.csv", column(words, "cp1252"), warn=pytest.fail)
-    assert [row["name"] for row in rows] == words.split()
-
-
-@pytest.mark.parametrize(
-    "words",
-    [
-        "Niccolò Forlì Genève Tromsø Muñoz João Müller",
-        "Sigurður Guðni Þór",
-        "Sigurður Hafnarfjörður Guðmundur",
-        "Auður Eiður Heiða Viðar",
-        "5‰ †1918 Häagen-Dazs",
-        "µmol/l µkat/l µg",
-        "½tsp ¼cup ¾lb",
-        "1ºandar 2ªfeira Avª",
-    ],
-)
-def test_western_names_that_fit_another_code_page_are_read(read, words):
-    assert [row["name"] for row in read.values("f.csv", column(words, "cp1252"))] == words.split()
-
-
-@pytest.mark.parametrize(
     ("encoding", "words"),
-    [
-        ("cp1250", "Plzeň Děčín Přerov"),
-        ("cp1250", "Łódź Gdańsk Białystok"),
-        ("cp1250", "Győr Gödöllő Hódmezővásárhely"),
-        ("cp1250", "Čakovec Poreč Kovačić"),
-        ("cp1250", "Marić Jurić Babić"),
-        ("cp1250", "Győr Gergő fűszer"),
-        ("cp1257", "Rīga Liepāja Cēsis"),
-        ("cp1250", "Brăila Timişoara Constanţa"),
-        ("cp1251", "Москва Київ София"),
-        ("cp1253", "Αθήνα Πάτρα Βόλος"),
-        ("cp1254", "İzmir Muğla Eskişehir Aydın"),  # noqa: RUF001
-        ("cp1257", "Klaipėda Šiauliai Panevėžys"),
-        ("cp850", "München Köln Gießen"),
-        ("mac-roman", "Genève Orléans Nîmes"),
-        ("cp1255", "ירושלים חיפה אשדוד"),
-        ("cp1256", "القاهرة بيروت دمشق"),
-        ("koi8-r", "Москва Казань Самара"),
-        ("iso8859-2", "Łódź Gdańsk Śląsk Świnoujście"),
-        ("cp874", "กรุงเทพ เชียงใหม่"),
-        ("cp932", "東京都 ソウル 大阪府"),
-        ("gb18030", "北京市 上海市"),
-        ("cp949", "서울특별시 부산광역시"),
-    ],
+    [("cp1252", "Ann Müller"), ("cp1250", "Ann Horáčková"), ("cp1251", "Ann Москва"), ("cp932", "Ann 東京都")],
 )
-def test_refusal_shows_the_right_reading_among_the_others(read, encoding, words):
-    with pytest.raises(InputRefused, match="Specify --encoding") as refusal:
+def test_other_text_is_refused_until_its_encoding_is_given(read, encoding, words):
+    with pytest.raises(InputRefused, match=f"Line 3 is not UTF-8.*--encoding.*{encoding}"):
         read("f.csv", column(words, encoding))
-    lines = (line.split(": ") for line in str(refusal.value).partition("invalid rows. ")[2].split("; "))
-    readings = {name: shown.split() for names, shown in lines for name in names.split(" or ")}
-    right = [name for name, shown in readings.items() if set(shown) <= set(words.split())]
-    assert encoding in right
-    assert {column(words, encoding).decode(name) for name in right} == {column(words, "utf-8").decode()}
+    assert [row["name"] for row in read.values("f.csv", column(words, encoding), encoding=encoding)] == words.split()
 
 
-@pytest.mark.parametrize(
-    ("encoding", "words"),
-    [
-        ("cp1250", "Győr Pécs"),
-        ("cp1250", "München Köln Gießen Zürich Děčín"),
-        ("cp1254", "Muğla Réunion Málaga"),
-        ("cp1257", "Rīga"),
-    ],
-)
-def test_one_word_of_another_code_page_gives_a_warning(read, encoding, words):
-    warnings = []
-    read.values("f.csv", column(words, encoding), warn=warnings.append)
-    assert ["cp1252 is a guess" in warning for warning in warnings] == [True]
+@pytest.mark.gate
+def test_accent_in_the_last_row_refuses_the_file_before_any_row_runs(spool):
+    data = gzip.compress(b"id;name\n" + (b"1;" + b"x" * 2000 + b"\n") * 600 + b"2;Zo\xeb\n")
+    args = (spool.write("f.csv.gz", data), "--job", "echo")
+    spool.run("import", *args).refused(2, "Line 602 is not UTF-8")
+    assert spool.imported(*args, "--encoding", "windows-1252")["enqueued"] == 601
+    assert [job.kwargs["name"] for job in spool.jobs()][600:] == ["Zoë"]
 
 
-def test_warning_shows_only_the_encodings_in_which_the_word_fits_a_language(read):
-    warnings = []
-    read.values("f.csv", "id,Niño\n1,a\n".encode("cp1252"), warn=warnings.append)
-    [warning] = warnings
-    assert [reading.split()[-1] for reading in warning.split(";")] == ["Niño", "Nińo"]
+def test_table_of_failed_rows_is_read_in_the_given_encoding(spool):
+    options = ("--job", "echo", "--types", "n:int")
+    spool.run("import", spool.write("f.csv", "name,n\nHoráčková,one\n"), *options, "--failed", "failed.csv")
+    table = (spool.folder / "failed.csv").read_bytes().decode("utf-8-sig").replace('"one"', '"1"')
+    spool.run("import", spool.write("failed.csv", table.encode("cp1250")), *options, "--encoding", "cp1250").ended(0)
+    assert [job.kwargs for job in spool.jobs()] == [{"name": "Horáčková", "n": 1}]
 
 
-def test_resumed_import_keeps_an_encoding_that_detection_would_refuse(spool):
+def test_resumed_import_keeps_its_encoding_without_the_option(spool):
     args = (spool.write("f.csv", column("Plzeň Děčín Přerov", "cp1250")), "--job", "echo")
     spool.imported(*args, "--encoding", "cp1250")
     assert spool.imported(*args)["earlier"] == 3

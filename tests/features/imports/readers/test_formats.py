@@ -8,10 +8,11 @@ import zipfile
 from contextlib import closing
 from datetime import date, datetime
 
+import pyarrow.parquet
 import pytest
 import xlsxwriter
 from arro3.core import Array, DataType, Table
-from arro3.io import read_parquet, write_parquet
+from arro3.io import write_parquet
 
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions
@@ -87,11 +88,22 @@ def test_xlsx_numbers_ignore_the_decimal_mark_of_text_cells(read):
     assert [row["v"] for row in read.values("f.xlsx", data, types="v:float")] == [1.234, 1234, 2.5]
 
 
-def test_formula_needs_a_stored_result(read):
-    data = xlsx(One=[["v"], ["=1-1"]])
-    assert read.values("f.xlsx", data) == [{"v": "0"}]
-    data = edited(data, SHEET, b"</f><v>0</v>", b"</f><v/>")
-    assert split(read("f.xlsx", data)) == ([], [(2, "a formula has no stored result")])
+def test_formula_needs_a_calculated_result(read):
+    data = xlsx(One=[["v"], ["=1-1"], ["=1+1"], [0]])
+    for uncalculated in data, edited(data, SHEET, b"</f><v>0</v>", b"</f><v/>"):
+        good, bad = split(read("f.xlsx", uncalculated))
+        assert (good, ["Open the file in Excel" in reason for _, reason in bad]) == ([{"v": "0"}], [True, True])
+    with_results = edited(data, SHEET, b"1+1</f><v>0", b"1+1</f><v>2")
+    assert [row["v"] for row in read.values("f.xlsx", with_results)] == ["0", "2", "0"]
+    calculated = edited(data, "xl/workbook.xml", b' fullCalcOnLoad="1"', b"")
+    assert read.values("f.xlsx", calculated) == read.values("f.xlsx", data, rejects_doubtful=False) == [{"v": "0"}] * 3
+
+
+def test_duration_is_no_number(read):
+    data = xlsx(One=[["who", "hours"], ["Ann", (7.5 / 24, "[h]:mm")]])
+    [(_, reason)] = split(read("f.xlsx", data, types="hours:float"))[1]
+    assert "found '7:30:00'" in reason
+    assert read.values("f.xlsx", data) == [{"who": "Ann", "hours": "27000"}]
 
 
 def test_xlsx_numbers_are_read_as_they_are_shown(read):
@@ -195,7 +207,7 @@ def test_spark_timestamps_and_uuids_are_converted(read):
     assert [row["v"] for row in rows] == [end, "0001-01-01T00:00:00", None, "2026-01-31T10:00:00.120"]
     assert rows[1] == {
         "v": "0001-01-01T00:00:00",
-        "n": "2023-11-14T22:13:20.123456789",
+        "n": "2023-11-14T22:13:20.123456",
         "s": {"b": "twelve bytes", "at": [end]},
         "m": [["k", end]],
         "u": "00000000-0000-0000-0000-000000000005",
@@ -203,7 +215,7 @@ def test_spark_timestamps_and_uuids_are_converted(read):
     }
 
 
-def test_parquet_memory_is_bounded_in_bytes(monkeypatch):
+def test_parquet_memory_is_bounded_in_bytes():
     """The file has 520 rows with the same string of 1.5 MiB."""
     with closing(open_source(str(INPUTS / "repeated.parquet"))) as source:
         rows = open_rows(source, ReaderOptions()).rows
@@ -213,16 +225,24 @@ def test_parquet_memory_is_bounded_in_bytes(monkeypatch):
             assert tracemalloc.get_traced_memory()[1] < 100 << 20
         finally:
             tracemalloc.stop()
-    monkeypatch.setattr("batchq.features.imports.readers.parquet_rows.MAX_PAGES", 1 << 20)
-    with closing(open_source(str(INPUTS / "repeated.parquet"))) as source, pytest.raises(InputRefused, match="pages"):
-        open_rows(source, ReaderOptions())
 
 
 @pytest.mark.gate
-def test_panic_of_the_parquet_library_is_not_printed(read, capfd):
+def test_damaged_parquet_footer_is_refused(read, capfd):
     with pytest.raises(InputRefused, match="cannot read the Parquet data"):
-        read("f", parquet(["a"]).replace(b"id", b"xy", 1))
+        read("f", parquet(["a"])[:-40] + bytes(32) + parquet(["a"])[-8:])
     assert capfd.readouterr().err == ""
+
+
+@pytest.mark.parametrize("as_int96", [False, True])
+@pytest.mark.parametrize(
+    ("zone", "text"),
+    [("UTC", "00:00:01Z"), ("+00:00", "00:00:01Z"), ("Asia/Tokyo", "09:00:01+09:00"), (None, "00:00:01")],
+)
+def test_parquet_timestamp_keeps_its_zone(read, zone, text, as_int96):
+    table, file = pyarrow.table({"at": pyarrow.array([1000], pyarrow.timestamp("ms", zone))}), io.BytesIO()
+    pyarrow.parquet.write_table(table, file, use_deprecated_int96_timestamps=as_int96)
+    assert read.values("f", file.getvalue()) == [{"at": f"1970-01-01T{text}"}]
 
 
 def test_declared_types_convert_parquet_columns(read):
@@ -230,8 +250,8 @@ def test_declared_types_convert_parquet_columns(read):
 
 
 def test_missing_parquet_library_is_named(read, monkeypatch):
-    monkeypatch.setitem(sys.modules, "arro3.io", None)
-    with pytest.raises(InputRefused, match="pip install arro3-io"):
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    with pytest.raises(InputRefused, match="pip install pyarrow"):
         read("f", (INPUTS / "types.parquet").read_bytes())
 
 
@@ -248,7 +268,7 @@ def test_oversized_damaged_or_unsupported_archives_are_refused(read, monkeypatch
         "compressed zip": zipped({"a.xlsx": book}),
         "incomplete": book[:-100],
         "Parquet": parquet(["a"])[:-10],
-        "cannot read the workbook": edited(book, SHEET, b"</worksheet>", b""),
+        "workbook is damaged": edited(book, SHEET, b"</worksheet>", b""),
         "entities": edited(book, SHEET, b"<worksheet", b'<!DOCTYPE a [<!ENTITY b "c">]><worksheet'),
         "an element over": edited(book, SHEET, b"</row>", b"<c/>" * 20_000 + b"</row>"),
         "styles.xml": edited(book, "xl/styles.xml", b"<fonts", b" " * 50_000 + b"<fonts"),
@@ -263,18 +283,6 @@ def test_parquet_rows_are_read_although_the_footer_says_there_are_none(read):
     # The file's total is the field between the schema and the row groups.
     assert data.count(b"\x16\x06\x19\x1c") == 1
     assert read.values("f", data.replace(b"\x16\x06\x19\x1c", b"\x16\x00\x19\x1c")) == [{"id": n} for n in "abc"]
-
-
-def test_parquet_batch_is_limited_for_all_columns_together(read, monkeypatch):
-    file, sizes = io.BytesIO(), []
-    column = Array([f"{n:01000}" for n in range(50)], DataType.string())
-    write_parquet(Table.from_pydict({f"c{n}": column for n in range(20)}), file, dictionary_enabled=False)
-    monkeypatch.setattr("batchq.features.imports.readers.parquet_rows.BATCH_BYTES", 100_000)
-    monkeypatch.setattr(
-        "arro3.io.read_parquet",
-        lambda file, batch_size: sizes.append(batch_size) or read_parquet(file, batch_size=batch_size),
-    )
-    assert (len(read("f", file.getvalue())), sizes) == (50, [4])
 
 
 @pytest.mark.parametrize(

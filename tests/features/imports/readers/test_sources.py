@@ -24,9 +24,8 @@ from tests.support.waiting import DEADLINE_S
         (b"SQLite format 3\x00" + bytes(100), "SQLite"),
         (gzip.compress(b"PK\x03\x04" + bytes(100)), "zip"),
         (gzip.compress(gzip.compress(b"a,b\n")), "gzip around gzip"),
-        ("a,b\n1,2\n".encode("utf-32-le"), "--encoding"),
     ],
-    ids=["zip", "parquet", "sqlite", "zip in gzip", "gzip twice", "utf-32"],
+    ids=["zip", "parquet", "sqlite", "zip in gzip", "gzip twice"],
 )
 def test_binary_file_is_refused_with_the_name_of_its_format(read: Reader, data: bytes, message: str) -> None:
     with pytest.raises(InputRefused) as caught:

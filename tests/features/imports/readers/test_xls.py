@@ -4,11 +4,13 @@ import gzip
 import struct
 import sys
 from datetime import date, datetime
+from unittest.mock import Mock
 
 import pytest
 import xlwt
 
 from batchq.features.imports.readers import xls_workbook
+from batchq.features.imports.readers.compression import XLS_MAGIC
 from batchq.features.imports.readers.rows import InputRefused
 from tests.support.imports import split
 from tests.support.workbooks import xls, xlsx
@@ -68,7 +70,7 @@ def test_error_value_rejects_its_row(read):
 
 def test_formula_is_trusted_only_if_the_workbook_was_calculated(read):
     book = xls(A=[["a", "b"], [1, xlwt.Formula("A2*7")], [2, xlwt.Formula("A3*0")]], B=[["a", "b"], [1, 0]])
-    assert [reason for _, reason in split(read("in.xls", book, sheet="A"))[1]] == ["a formula has no stored result"] * 2
+    assert ["no stored result" in reason for _, reason in split(read("in.xls", book, sheet="A"))[1]] == [True] * 2
     assert read.values("in.xls", book, sheet="B") == [{"a": "1", "b": "0"}]
     no_result = b"\3\0\0\0\0\0\xff\xff"
     calculated = book.replace(no_result, struct.pack("<d", 7), 1).replace(no_result, bytes(8), 1)
@@ -78,8 +80,8 @@ def test_formula_is_trusted_only_if_the_workbook_was_calculated(read):
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        (lambda book: book[:2000], "cannot read the workbook"),
-        (lambda book: book[:8], "cannot read the workbook"),
+        (lambda book: book[:2000], "damaged or incomplete"),
+        (lambda book: book[:8], "damaged or incomplete"),
         (lambda book: book.replace(b"\xe1\0\2\0\xb0\4", b"\x2f\0\2\0\0\0"), "encrypted workbook"),
         (lambda book: book + "EncryptedPackage".encode("utf-16-le"), "encrypted workbook"),
         (gzip.compress, "xls file from a stream or an archive"),
@@ -110,3 +112,54 @@ def test_rejected_row_is_corrected_from_its_table(place):
     place.write("failed.csv", (place.folder / "failed.csv").read_bytes().replace(b'"many"', b'"4"'))
     assert place.run("import", "failed.csv", *flags).code == 0
     assert [job.kwargs for job in place.jobs()] == [{"a": "1", "b": 2}, {"a": "x, y", "b": 4}]
+
+
+def small_container(stream, name="Workbook", *, loops=False):
+    """Return a file that holds a stream in short sectors, as report tools write it."""
+    end, free = -2, -1
+
+    def table(links):
+        return struct.pack("<128i", *links, *[free] * (128 - len(links)))
+
+    def entry(label, kind, child, first, size):
+        label = f"{label}\0".encode("utf-16-le")
+        return struct.pack("<64sHBBiii36xii4x", label, len(label), kind, 1, free, free, child, first, size)
+
+    short, long = -(-len(stream) // 64), -(-len(stream) // 512)
+    header = struct.pack("<8s16x5H10x8i", XLS_MAGIC, 0x3E, 3, 0xFFFE, 9, 6, 1, 1, 0, 4096, 2, 1, end, 0)
+    directory = entry("Root Entry", 5, 1, 3, short * 64) + entry(name, 2, free, 0, len(stream))
+    parts = [header + struct.pack("<109i", 0, *[free] * 108), table([-3, end, end, *range(4, 3 + long), end])]
+    parts += [directory.ljust(512, b"\0"), table([*range(1, short), 0 if loops else end])]
+    return b"".join(parts) + stream.ljust(long * 512, b"\0")
+
+
+def biff(cell):
+    book = xlwt.Workbook()
+    sheet = book.add_sheet("A")
+    sheet.write(0, 0, "n")
+    sheet.write(1, 0, cell)
+    return book.get_biff_data()
+
+
+@pytest.mark.parametrize("name", ["Workbook", "Book", "WORKBOOK"])
+def test_stream_is_found_under_each_name(read, name):
+    assert read.values("in.xls", small_container(biff(7), name)) == [{"n": "7"}]
+
+
+def test_loop_of_sectors_is_called_damage(read):
+    with pytest.raises(InputRefused, match=r"damaged or incomplete \(its sectors form a loop"):
+        read("in.xls", small_container(biff(7), loops=True))
+
+
+def test_zero_that_excel_has_calculated_is_kept(read):
+    stream = biff(xlwt.Formula("1-1")).replace(b"\3\0\0\0\0\0\xff\xff", bytes(8))
+    assert len(split(read("in.xls", small_container(stream)))[1]) == 1
+    # An unimportant record of the same size becomes RECALCID.
+    calculated = stream.replace(b"\xda\0\2\0\0\0", b"\xc1\1\2\0\1\0", 1)
+    assert read.values("in.xls", small_container(calculated)) == [{"n": "0"}]
+
+
+def test_lack_of_memory_is_not_called_damage(read, monkeypatch):
+    monkeypatch.setattr("xlrd.open_workbook", Mock(side_effect=MemoryError))
+    with pytest.raises(InputRefused, match="not enough memory"):
+        read("in.xls", xls(A=SMALL))

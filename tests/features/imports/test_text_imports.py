@@ -1,4 +1,4 @@
-"""An app that switches to the defaults of 0.16 neither repeats nor loses an imported row."""
+"""An import that an earlier release passed as text finishes as it began, and its next version is converted."""
 
 from datetime import date
 from decimal import Decimal
@@ -6,6 +6,7 @@ from decimal import Decimal
 import pytest
 
 from batchq import ImportRefused, ImportStopped
+from batchq.features.imports.readers.column_types import Conversion
 from tests.features.imports.converting import Color, Shop
 
 PARAMETERS = "n: int, total: Decimal, color: Color"
@@ -28,8 +29,8 @@ def numbers(shop):
     return sorted(int(n) for n, *_ in shop.work())
 
 
-#: The format, the options of the import before and after the switch, and the earlier `validate`.
-SWITCHES = [
+#: The format, the options of the import before and after the upgrade, and the earlier `validate`.
+UPGRADES = [
     ("csv", {}, {}, None),
     ("csv", HANDLER, HANDLER, None),
     ("csv", HANDLER, {}, None),
@@ -47,13 +48,13 @@ SWITCHES = [
 
 
 @pytest.mark.filterwarnings("ignore:.*the file is not compared with an earlier import")
-@pytest.mark.parametrize(("suffix", "before", "after", "validate"), SWITCHES)
-def test_only_changed_rows_run_after_a_switch(shop, suffix, before, after, validate):
+@pytest.mark.parametrize(("suffix", "before", "after", "validate"), UPGRADES)
+def test_only_changed_rows_run_after_an_upgrade(shop, suffix, before, after, validate):
     def send(options, *totals):
         shop.send(rows(suffix, totals, header="header" not in options), f"in.{suffix}", only_changed=True, **options)
         return numbers(shop)
 
-    shop.deploy(PARAMETERS, defaults=None, validate=validate)
+    shop.deploy(PARAMETERS, conversion=Conversion.NONE, validate=validate)
     assert send(before, "8,50", "4,25", "3,75") == [0, 1, 2]
     shop.deploy(PARAMETERS)
     assert send(after, "8,50", "4,25", "3,75") == []
@@ -62,47 +63,54 @@ def test_only_changed_rows_run_after_a_switch(shop, suffix, before, after, valid
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("suffix", "before", "after", "validate"), SWITCHES)
-def test_interrupted_import_resumes_after_a_switch(shop, suffix, before, after, validate):
+@pytest.mark.parametrize(("suffix", "before", "after", "validate"), UPGRADES)
+def test_interrupted_import_resumes_after_an_upgrade(shop, suffix, before, after, validate):
     lines = rows(suffix, ["8,50"] * 700, header="header" not in before).splitlines(keepends=True)
     text = "".join([*lines[:600], "1;2;3;4\n", *lines[600:]])
     with pytest.raises(ImportStopped):
-        shop.deploy(PARAMETERS, defaults=None, validate=validate).send(text, f"in.{suffix}", strict=True, **before)
+        shop.deploy(PARAMETERS, conversion=Conversion.NONE, validate=validate).send(
+            text, f"in.{suffix}", strict=True, **before
+        )
     assert 0 < len(shop.place.jobs()) < 700
     shop.deploy(PARAMETERS, validate=validate).send(text, f"in.{suffix}", **after)
     assert numbers(shop) == list(range(700))
 
 
 def test_path_that_had_the_annotated_types_needs_no_option_afterwards(shop):
-    shop.deploy(PARAMETERS, defaults=None, validate=True).send(rows("csv", ["8,50"]), **HANDLER)
+    shop.deploy(PARAMETERS, conversion=Conversion.NONE, validate=True).send(rows("csv", ["8,50"]), **HANDLER)
     shop.work()
     assert shop.deploy(PARAMETERS).send(rows("csv", ["8,50", "1.200"]), only_changed=True).mistakes == []
     assert shop.work() == [(1, Decimal(1200), Color.RED)]
 
 
 def test_repeated_file_gets_no_advice_to_restart_before_its_next_version(shop):
-    shop.deploy(PARAMETERS, defaults=None, validate=True).send(rows("csv", ["8,50"]), **HANDLER)
+    shop.deploy(PARAMETERS, conversion=Conversion.NONE, validate=True).send(rows("csv", ["8,50"]), **HANDLER)
     [mistake] = shop.deploy(PARAMETERS).send(rows("csv", ["8,50"]), only_changed=True).mistakes
     assert "next version" in mistake
     assert "--restart" not in mistake
 
 
-def test_path_that_had_text_keeps_it_with_a_warning_until_it_is_restarted(shop):
-    shop.deploy(PARAMETERS, defaults=None).send(rows("csv", ["8,50"]))
+def test_next_version_of_a_file_that_had_text_is_converted(shop):
+    shop.deploy(PARAMETERS, conversion=Conversion.NONE).send(rows("csv", ["8,50"]))
+    assert shop.work() == [("0", "8,50", "red")]
+    assert shop.deploy(PARAMETERS).send(rows("csv", ["9,50"])).mistakes == []
+    assert shop.work() == [(0, Decimal("9.50"), Color.RED)]
+
+
+@pytest.mark.gate
+def test_interrupted_comparison_with_text_repeats_no_row(shop):
+    shop.deploy(PARAMETERS, conversion=Conversion.NONE).send(rows("csv", ["8,50"] * 1400))
     shop.work()
-    [mistake] = shop.deploy(PARAMETERS).send(rows("csv", ["9,50"])).mistakes
-    assert "load receives n, total, color as text" in mistake
-    assert "--restart" in mistake
-    assert shop.work() == [("0", "9,50", "red")]
-    with pytest.raises(ImportRefused, match="read its cells as text"):
-        shop.send(rows("csv", ["1,50"]), decimal="comma")
-    shop.send(rows("csv", ["2,50"]), restart=True)
-    shop.send(rows("csv", ["3,50"]))
-    assert [total for _, total, _ in shop.work()] == [Decimal("2.50"), Decimal("3.50")]
+    lines = rows("csv", ["8,50", "9,50"] * 700).splitlines(keepends=True)
+    text = "".join([*lines[:1300], "1;2;3;4\n", *lines[1300:]])
+    with pytest.raises(ImportStopped):
+        shop.deploy(PARAMETERS).send(text, only_changed=True, strict=True)
+    shop.send(text, only_changed=True)
+    assert numbers(shop) == list(range(1, 1400, 2))
 
 
 def test_table_uses_the_annotations_and_keeps_the_other_types(place):
-    shop = Shop(place).deploy("name: str, due: date, amount", defaults=None)
+    shop = Shop(place).deploy("name: str, due: date, amount", conversion=Conversion.NONE)
     shop.fatal = ["Ada"]
     shop.send("name,due,amount\nAda,31.01.2026,1.5\nGrace,28.02.2026,much\n", types="amount:float")
     assert shop.work() == []
@@ -112,16 +120,8 @@ def test_table_uses_the_annotations_and_keeps_the_other_types(place):
 
 
 def test_waiting_jobs_keep_their_arguments(shop):
-    shop.deploy(PARAMETERS, defaults=None).send(rows("csv", ["1.200"]))
+    shop.deploy(PARAMETERS, conversion=Conversion.NONE).send(rows("csv", ["1.200"]))
     assert shop.deploy(PARAMETERS).work() == [("0", "1.200", "red")]
-
-
-def test_converted_import_is_not_resumed_after_a_rollback(shop):
-    text = rows("csv", ["8,50"] * 600) + "1;2;3;4\n"
-    with pytest.raises(ImportStopped):
-        shop.deploy(PARAMETERS).send(text, strict=True)
-    with pytest.raises(ImportRefused, match=r"the options have changed \(.*types\)"):
-        shop.deploy(PARAMETERS, defaults=None, validate=True).send(text, **HANDLER)
 
 
 @pytest.mark.parametrize("header", [True, False])
