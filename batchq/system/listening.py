@@ -38,7 +38,7 @@ def is_loopback(host: str) -> bool:
 def is_direct(peer: str | None, http_version: str, header_names: Iterable[str]) -> bool:
     """Whether a request comes from this machine, and shows no sign of a proxy.
 
-    With a bare `proxy_pass`, nginx adds no header. It uses HTTP/1.0, though, which ordinary clients do not.
+    With a bare `proxy_pass`, nginx adds no header. Before 1.29.7, it uses HTTP/1.0, unlike ordinary clients.
     """
     has_proxy_header = any(name.lower().startswith(_PROXY_HEADERS) for name in header_names)
     return is_loopback(peer or "") and not has_proxy_header and not http_version.endswith("1.0")

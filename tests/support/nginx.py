@@ -16,6 +16,7 @@ daemon off; master_process off; pid nginx.pid; error_log stderr;
 events {{}}
 http {{
     access_log off;
+    proxy_http_version 1.0;  # The default before 1.29.7. SECURITY.md describes the limit of later versions.
     client_body_temp_path temp; proxy_temp_path temp; fastcgi_temp_path temp; uwsgi_temp_path temp; scgi_temp_path temp;
     server {{ listen 127.0.0.1:{port}; {location} }}
 }}
