@@ -36,6 +36,12 @@ def test_check_lists_handlers_settings_and_store(run: Run, shop: Path, url: str)
     assert "\n  check " in run("--help").out
 
 
+def test_check_refuses_a_concurrency_that_start_refuses(run: Run, shop: Path) -> None:
+    done = run("check", "shop:app", env={"BATCHQ_CONCURRENCY": "9"})
+    assert done.code != 0
+    assert "9 jobs at once, but handler 'deliver'" in done.out + done.err
+
+
 @pytest.mark.parametrize("source", ["flag", "variable", "file"])
 def test_app_can_be_named_by_argument_variable_or_pyproject(run: Run, shop: Path, source: str) -> None:
     args, env = (), {}

@@ -86,6 +86,7 @@ def limits():
         constants(f"{readers}.xls_workbook", "MAX_XLS"),
         constants(f"{readers}.workbook", "MAX_MERGED"),
         constants(f"{readers}.date_order", "MAX_ROWS"),
+        constants(f"{readers}.totals", "_MAX_SUMMED"),
         constants(f"{readers}.exclusion", "MAX_LISTED"),
         constants("features.imports.reports.queries", "MAX_STORED_ROWS", "MAX_STORED_BYTES"),
         constants(f"{readers}.rows", "RAW_MAX"),

@@ -283,6 +283,7 @@ def test_dry_run_reports_late_rows_without_changing_its_result(command, spool):
 
 def test_dry_run_validates_envelopes(command, spool):
     name = spool.write("in.ndjson", '{"args": ["15:58"]}\n{"args": ["25:00"]}\n')
+    command("at: time", name, "--envelope", "--dry-run", types=()).ended(0, "line 2 would fail", "1 rows")
 
 
 @pytest.mark.parametrize("flags", [["--dry-run"], ["--types", "handler"], ["--types", "handler", "--dry-run"]])

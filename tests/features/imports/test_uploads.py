@@ -297,7 +297,10 @@ def test_progress_follows_the_rows_and_does_not_fall_when_resumed(spool, monkeyp
         ),
         (
             "qty,id\n1,Привет мир\n".encode("cp1251"),
-            'Line 2 is not UTF-8, so its letters are ambiguous. Save the file as "CSV UTF-8" or xlsx, or name its encoding.',
+            (
+                "Line 2 is not UTF-8, so its letters are ambiguous. "
+                'Save the file as "CSV UTF-8" or xlsx, or name its encoding.'
+            ),
         ),
         (
             "id,qty,qty\na,1,2\n",

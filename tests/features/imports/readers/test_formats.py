@@ -229,8 +229,10 @@ def test_parquet_memory_is_bounded_in_bytes():
 
 @pytest.mark.gate
 def test_damaged_parquet_footer_is_refused(read, capfd):
+    whole = parquet(["a"])
+    footer = int.from_bytes(whole[-8:-4], "little")
     with pytest.raises(InputRefused, match="cannot read the Parquet data"):
-        read("f", parquet(["a"])[:-40] + bytes(32) + parquet(["a"])[-8:])
+        read("f", whole[: -8 - footer] + b"\xff" * footer + whole[-8:])
     assert capfd.readouterr().err == ""
 
 

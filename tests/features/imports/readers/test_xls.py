@@ -10,7 +10,6 @@ import pytest
 import xlwt
 
 from batchq.features.imports.readers import xls_workbook
-from batchq.features.imports.readers.compression import XLS_MAGIC
 from batchq.features.imports.readers.rows import InputRefused
 from tests.support.imports import split
 from tests.support.workbooks import xls, xlsx
@@ -126,7 +125,8 @@ def small_container(stream, name="Workbook", *, loops=False):
         return struct.pack("<64sHBBiii36xii4x", label, len(label), kind, 1, free, free, child, first, size)
 
     short, long = -(-len(stream) // 64), -(-len(stream) // 512)
-    header = struct.pack("<8s16x5H10x8i", XLS_MAGIC, 0x3E, 3, 0xFFFE, 9, 6, 1, 1, 0, 4096, 2, 1, end, 0)
+    magic = bytes.fromhex("d0cf11e0a1b11ae1")
+    header = struct.pack("<8s16x5H10x8i", magic, 0x3E, 3, 0xFFFE, 9, 6, 1, 1, 0, 4096, 2, 1, end, 0)
     directory = entry("Root Entry", 5, 1, 3, short * 64) + entry(name, 2, free, 0, len(stream))
     parts = [header + struct.pack("<109i", 0, *[free] * 108), table([-3, end, end, *range(4, 3 + long), end])]
     parts += [directory.ljust(512, b"\0"), table([*range(1, short), 0 if loops else end])]
