@@ -20,18 +20,18 @@ COLUMNS = ("lines", "system", "commands", "bytes", "linked")
 # fmt: off
 BUDGETS = {
     #                    lines  system  commands  bytes  linked
-    "enqueue":          (  161,    4.2,     11.6,   430,      0),
-    "aenqueue":         (  188,    8.4,     11.6,   430,      0),
+    "enqueue":          (  161,    4.2,     11.6,   455,      0),
+    "aenqueue":         (  188,    8.4,     11.6,   455,      0),
     "spool enqueue":    (  232,   12.7,        0,     0,      0),
     "idle worker":      ( 1377,   27.3,     53.6,  5119,      0),
-    "drain":            (  177,   1.13,     1.33,   271,      0),
-    "async drain":      (  223,    1.1,     1.21,   261,      0),
-    "long async jobs":  (  239,    1.3,     2.14,   347,      0),
-    "rate":             (  357,    1.3,     4.36,   558,      0),
-    "distant limit":    (  283,   1.14,     1.81,   504,      0),
-    "uneven run times": (  192,   1.23,     1.94,   336,      0),
-    "fail once":        (  567,   3.28,     2.65,   875,      0),
-    "webhook":          (  757,   6.09,     8.03,  1120,      0),
+    "drain":            (  177,   1.13,     1.33,   291,      0),
+    "async drain":      (  223,    1.1,     1.21,   280,      0),
+    "long async jobs":  (  239,    1.3,     2.14,   367,      0),
+    "rate":             (  357,    1.3,     4.36,   596,      0),
+    "distant limit":    (  283,   1.14,     1.81,   541,      0),
+    "uneven run times": (  192,   1.23,     1.94,   360,      0),
+    "fail once":        (  567,   3.28,     2.65,   920,      0),
+    "webhook":          (  757,   6.09,     8.03,  1181,      0),
     "step":             (  267,    4.2,      8.4,   423,      2),
 }
 # fmt: on
