@@ -61,11 +61,12 @@ def probe(n: int, paid: bool, price: Decimal, day: date, plan: Plan, line: Line)
 OPTIONS = {"queue": "q", "priority": 5, "group": "g"}
 for name in (FOLDER / "routes").read_text().split():
     if name == "pack":
-        app.job(name=name, batch=10, signature=probe, **OPTIONS)(
-            lambda jobs: record(jobs[0]._job.claim.id, jobs[0].kwargs)
+        app.job(name=name, batch=10, signature=probe, validate=True, **OPTIONS)(
+            lambda jobs: record(jobs[0]._job.claim.id, list(jobs[0].kwargs.values()))
         )
     else:
-        app.job(name=name, unique=True, expires="1d", sequence=name, validate="validated" in name, **OPTIONS)(probe)
+        validate = {"validate": name.startswith("validated")} if "validated" in name else {}
+        app.job(name=name, unique=True, expires="1d", sequence=name, **validate, **OPTIONS)(probe)
 
 
 @app.job(durable=True)

@@ -29,15 +29,15 @@ ROUTES = {
     **{name: {} for name in ("enqueue", "by_position", "aenqueue", "many", "delayed", "by_name", "batch", "retry")},
     **{name: {} for name in ("from_job", "fallback", "on_commit", "outbox", "export", "testing", "validated_csv")},
     **dict.fromkeys(("workflow", "invoke", "map", "stored_schedule", "run_schedule"), NOT_UNIQUE),
-    **dict.fromkeys(("json_values", "csv", "handler_types", "listed_types", "ndjson", "xlsx"), TYPES),
-    **dict.fromkeys(("command", "form", "envelope"), TYPES | NO_CALLER),
-    **dict.fromkeys(("no_code", "no_code_spooled", "inbox"), TYPES | NO_CALLER | NO_CODE),
-    **dict.fromkeys(("requeue", "requeue_edited", "run_again"), NO_DEADLINE),
-    "requeue_as_keywords": TYPES | NO_DEADLINE,
-    "validated_command": NO_CALLER,
+    **{name: {} for name in ("json_values", "csv", "handler_types", "ndjson", "xlsx")},
+    "unvalidated_json": TYPES,
+    **dict.fromkeys(("command", "validated_command", "form"), NO_CALLER),
+    "envelope": TYPES | NO_CALLER,
+    **dict.fromkeys(("no_code", "no_code_spooled", "inbox"), NO_CALLER | NO_CODE),
+    **dict.fromkeys(("requeue", "requeue_edited", "requeue_as_keywords", "run_again"), NO_DEADLINE),
     "static_schedule": NOT_UNIQUE | NO_CALLER,
-    "import_file": TYPES | {"tenant": "metadata_missing"},
-    "pack": TYPES | dict.fromkeys(("unique", "deadline", "sequence"), "A pack refuses handlers that have this."),
+    "import_file": {"tenant": "metadata_missing"},
+    "pack": dict.fromkeys(("unique", "deadline", "sequence"), "A pack refuses handlers that have this."),
 }
 
 
@@ -62,7 +62,8 @@ def tasks(here, redis_server, prefix, monkeypatch):
 def send_from_python(app, call):
     app.call("enqueue").enqueue(**call)
     app.call("by_position").enqueue(*call.values())
-    app.call("json_values").enqueue(**JSON)
+    for name in "json_values", "unvalidated_json":
+        app.call(name).enqueue(**JSON)
     asyncio.run(app.call("aenqueue").aenqueue(**call))
     app.call("many").enqueue_many([call])
     app.call("delayed").enqueue_in(0.01, **call)
@@ -129,14 +130,12 @@ def send_files(app, command):
     for name, *flags in [
         ("csv", "rows.csv"),
         ("handler_types", "rows.csv", "--types", "handler"),
-        ("listed_types", "rows.csv", "--types", "n:int,paid:bool,price:decimal,line:json"),
         ("validated_csv", "rows.csv", "--types", "line:json"),
         ("pack", "rows.csv", "--pack"),
         ("ndjson", "rows.ndjson"),
         ("xlsx", "rows.xlsx"),
     ]:
-        said = command("import", *flags, "--job", name, "--metadata", '{"tenant": "acme"}').err
-        assert (f"{name} receives" in said) == ("values" in ROUTES[name])
+        assert "receives" not in command("import", *flags, "--job", name, "--metadata", '{"tenant": "acme"}').err
     envelope = json.dumps({"job": "envelope", "kwargs": JSON})
     assert "envelope receives" in command("import", "-", "--envelope", stdin=envelope).err
     assert app.import_file("rows.ndjson", "import_file").warnings == []
@@ -161,8 +160,8 @@ def send_as_operator(app, ids, command):
     app.requeue(ids["requeue_as_keywords"], args=[], kwargs=JSON)
     exported = command("export", "--state", "dead").out
     assert "receives" not in command("import", "-", "--envelope", "--new-ids", stdin=exported).err
-    assert "command receives" in command("enqueue", "command", "--kwargs", json.dumps(JSON)).err
-    assert command("enqueue", "validated_command", "--kwargs", json.dumps(JSON)).err == ""
+    for name in "command", "validated_command":
+        assert command("enqueue", name, "--kwargs", json.dumps(JSON)).err == ""
     with connect(app) as client:
         client.run_again(ids["run_again"])
         client.submit("/actions/enqueue", job="form", **{f"arg.{name}": text for name, text in CELLS.items()})
