@@ -32,3 +32,13 @@ def as_received(
     if spec.restores_in_call and not (is_imported or registry.may_change_arguments):
         spec.types.restore(args, kwargs)
     return args, kwargs
+
+
+def check_new_call(registry: Registry, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Raise TypeError or ValueError if the JSON arguments of a new job do not fit its handler."""
+    try:
+        as_received(registry, name, args, kwargs)
+    except (TypeError, ValueError):
+        raise
+    except Exception:  # noqa: BLE001 - the validator may need what only a worker has
+        return

@@ -77,6 +77,8 @@ def declare(app, annotation, **options):
         (Customer, {"name": "Ada"}, Customer(name="Ada")),
         (pydantic.SecretStr, "abc", pydantic.SecretStr("abc")),
         (list[Event], [{"day": "2030-01-31", "more": 1}], [{"day": DAY, "more": 1}]),
+        (tuple[Event, ...], [{"day": "2030-01-31", "more": 1}], ({"day": DAY, "more": 1},)),
+        (dict[int, Event], {"7": {"day": "2030-01-31", "more": 1}}, {7: {"day": DAY, "more": 1}}),
         # These need no conversion.
         (date, None, None),
         (str, 7, 7),
@@ -100,6 +102,9 @@ def test_handler_gets_the_annotated_type(app, jobs, annotation, plain, expected)
         (date, "soon", "args[0]: expected a date such as 2026-01-31"),
         (Line, {}, "args[0]: Object missing required field `price`"),
         (Path, "s3://bucket/key", "args[0]: expected a path, found a URL"),
+        (Path | None, "", "args[0]: expected a path, found empty text"),
+        (date, "03/04/2030", "args[0]: the value is ambiguous, so write it like 2026-01-31"),
+        (Decimal, "1,200", "args[0]: the value is ambiguous, so write it like 1234.5"),
     ],
 )
 def test_value_that_does_not_fit_is_parked(app, jobs, annotation, plain, text, caplog):

@@ -19,6 +19,21 @@ class Terms(pydantic.BaseModel):
     def rename(cls, data):
         return data["rebate"]
 """
+CATALOG = """
+catalog = {}
+@app.on_worker_start
+def load():
+    print("loading")
+    catalog["a"] = 5
+class Order(pydantic.BaseModel):
+    sku: str
+    @pydantic.model_validator(mode="after")
+    def is_known(self):
+        assert catalog[self.sku]
+        return self
+@app.job(validate=True)
+def order(order: Order): ...
+"""
 
 
 def write(here, code, name="billing"):
@@ -97,3 +112,18 @@ def test_enqueue_refuses_a_value_that_a_worker_would_park(run, here, store):
     run("enqueue", "charge", "--args", '[7, "much", {}]', env=env).ended(2, "args[1]: expected a")
     assert not list(store.jobs())
     assert not run("enqueue", "charge", "--args", '[7, "2.50", {}]', env=env).ended(0).err
+
+
+def test_enqueue_leaves_a_validator_that_raises_to_the_worker(run, here, store):
+    run("enqueue", "order", "--args", '[{"sku": "a"}]', env={"BATCHQ_APP": write(here, CATALOG)}).ended(0)
+    assert [job.args for job in store.jobs()] == [[{"sku": "a"}]]
+
+
+def test_replay_runs_the_start_hooks_before_it_blames_a_validator(run, here, store):
+    enqueue(store)
+    app = write(here, OLD + CATALOG)
+    assert "loading" not in run("check", app, "--replay").ended(0).err
+    store.enqueue("order", [{"sku": "a"}])
+    store.enqueue("order", [{"sku": "b"}], job_id="bad")
+    done = run("check", app, "--replay").ended(1)
+    assert done.out == "bad (order): KeyError: 'b'\n2 of 3 jobs fit this code.\n"
