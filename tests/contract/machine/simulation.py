@@ -654,8 +654,17 @@ class Simulation:
                 self.advance(int(next_in_ms))
         raise AssertionError(f"The queue does not drain: {model.pending + model.delayed}")
 
+    def hold_results(self):
+        """Only a batch holds results, and it always does until it is closed and has ended."""
+        jobs = self.model.in_state(State.COMPLETED)
+        held = set(self.store.hold_results(Q, [job.id for job in jobs]))
+        batches = {job.id: self.model.batches[job.batch] for job in jobs if job.batch in self.model.batches}
+        running = {one for one, batch in batches.items() if batch.unfinished or not batch.is_closed}
+        assert {one for one in running if not batches[one].is_deleted} <= held <= batches.keys()
+
     def clean_up(self):
         """Delete what users keep on purpose. Everything else must disappear with time."""
+        self.hold_results()
         self.purge_jobs(State.COMPLETED, [job.id for job in self.model.in_state(State.COMPLETED)])
         self.advance(8 * DAY_MS)
         self.store.promote(Q)
