@@ -14,8 +14,11 @@ from batchq.integrations import exits
 from batchq.system.heap import instances_of, with_subclasses
 
 #: These packages replace a connection that was closed while it was idle. requests and boto3 use urllib3, and httpx uses
-#: httpcore.
-_RECONNECTING = ("batchq.", "redis.", "valkey.", "urllib3.", "httpcore")
+#: httpcore. The last is the debugger of PyCharm and VS Code, which connects again after a fork.
+_RECONNECTING = ("batchq.", "redis.", "valkey.", "urllib3.", "httpcore", "_pydevd_bundle.")
+
+#: The descriptor and the inode of each socket that was open before the latest fork.
+_before_fork: set[tuple[int, int]] = set()
 
 
 def given_by_parent() -> set[int]:
@@ -36,13 +39,22 @@ def obstacles(given: Collection[int]) -> list[str]:
     return [f"a connection to {peer}" for peer in sorted(peers) if "/pymp-" not in peer]
 
 
-def disconnect() -> None:
-    """Replace each connection with one that the other side has closed. A library then reconnects or raises."""
+def before_fork() -> None:
+    global _before_fork
+    _before_fork = _sockets()
+
+
+def disconnect(*, keeps_new: bool = False) -> None:
+    """Replace each connection with one that the other side has closed. A library then reconnects or raises.
+
+    `keeps_new` spares those that were opened since `before_fork`, as a library's fork hook does in the child.
+    """
+    new = {fd for fd, _ in _sockets() - _before_fork} if keeps_new else set()
     closed, other_side = socket.socketpair()
     other_side.close()
     with closed:
         closed.setblocking(False)
-        for fd in _peers().keys() - _of_log_handlers():
+        for fd in _peers().keys() - new - _of_log_handlers():
             os.dup2(closed.fileno(), fd, inheritable=False)
 
 
@@ -62,24 +74,31 @@ def _of_log_handlers() -> set[int]:
     return {value.fileno() for value in values if type(value) is socket.socket}
 
 
+def _sockets() -> set[tuple[int, int]]:
+    """Return the descriptor and the inode of each of this process's sockets, apart from the standard streams."""
+    found = set()
+    with suppress(OSError):
+        for fd in map(int, os.listdir("/dev/fd")):
+            with suppress(OSError):
+                if fd > 2 and stat.S_ISSOCK((status := os.fstat(fd)).st_mode):
+                    found.add((fd, status.st_ino))
+    return found
+
+
 def _peers() -> dict[int, str]:
     """Return the remote address of each of this process's stream sockets, by descriptor."""
-    try:
-        descriptors = [fd for fd in map(int, os.listdir("/dev/fd")) if fd > 2]
-    except OSError:
-        return {}
     # With a default timeout, wrapping a descriptor would make it non-blocking.
     timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)
     try:
-        return {fd: peer for fd in descriptors if (peer := _peer(fd))}
+        return {fd: peer for fd, _ in _sockets() if (peer := _peer(fd))}
     finally:
         socket.setdefaulttimeout(timeout)
 
 
 def _peer(fd: int) -> str | None:
     with suppress(OSError):
-        if stat.S_ISSOCK(os.fstat(fd).st_mode) and not _is_output(fd):
+        if not _is_output(fd):
             with socket.socket(fileno=os.dup(fd)) as copy:
                 if copy.type == socket.SOCK_STREAM and (peer := copy.getpeername()):
                     return f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else os.fsdecode(peer)

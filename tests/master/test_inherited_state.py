@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.dependencies import require
 from tests.support.rig import opened
+from tests.support.servers import free_port
 from tests.support.snippets import override
 
 pytestmark = pytest.mark.process
@@ -56,6 +57,59 @@ def test_workers_never_use_a_connection_from_the_import(rig, postgres):
     rig.enqueue_many("query", [()] * 2)
     rig.run_burst("--no-preload", "--max-jobs", "1", **postgres.env)
     assert len(set(records(rig))) == 2
+
+
+RECONNECTS = """
+import psycopg
+connections = []
+
+def connect():
+    connections.append(psycopg.connect(autocommit=True))
+
+connect()
+os.register_at_fork(after_in_child=connect)
+
+@app.job(max_attempts=1)
+def query():
+    record(connections[-1].execute("select pg_backend_pid()").fetchone()[0])
+"""
+
+SESSION = """
+import logging.handlers, queue, sqlalchemy.orm
+logging.handlers.QueueListener(queue.Queue(), logging.StreamHandler()).start()
+session = sqlalchemy.orm.Session(sqlalchemy.create_engine("postgresql+psycopg://"))
+
+@app.job(max_attempts=1)
+def query():
+    record(session.scalar(sqlalchemy.text("select pg_backend_pid()")))
+
+query()
+"""
+
+
+def test_worker_keeps_the_connection_that_a_fork_hook_has_opened(rig, postgres):
+    rig.app(RECORD + RECONNECTS)
+    rig.enqueue_many("query", [()] * 2)
+    rig.run_burst("--preload", "--max-jobs", "1", **postgres.env)
+    assert rig.stats().totals["completed"] == len(set(records(rig))) == 2
+
+
+def test_open_session_beside_a_queue_listener_needs_no_choice(rig, postgres):
+    require("sqlalchemy")
+    rig.app(RECORD + SESSION)
+    rig.enqueue_many("query", [()] * 2)
+    rig.run_burst("--max-jobs", "1", **postgres.env)
+    assert len(set(records(rig))) == 3
+
+
+@pytest.mark.slow
+def test_debugger_needs_no_choice(rig):
+    require("debugpy")
+    rig.app("@app.job\ndef work(): pass")
+    rig.enqueue_many("work", [()])
+    rig.start_command = ["-m", "debugpy", "--listen", f"127.0.0.1:{free_port()}", *rig.start_command]
+    rig.run_burst()
+    assert rig.stats().totals["completed"] == 1
 
 
 def test_thread_is_refused_until_the_user_chooses(rig):

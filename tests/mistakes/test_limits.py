@@ -108,3 +108,19 @@ def test_unnamed_limit_cannot_rename_a_lock(options):
     app = App()
     app.job(name="sync", **options("api"))(print)
     assert limiters_for(app.registry.get("sync").limits, "sync", "w1", [7], {})[1].name == "sync:7"
+
+
+@pytest.mark.gate
+def test_rate_limit_of_a_celery_task_does_not_rename_its_lock():
+    celery = pytest.importorskip("celery")
+    from batchq.celery.options import handler_options
+
+    def sync(account):
+        pass
+
+    for rate_limit in (None, "5/s"):
+        with celery.Celery(set_as_current=False) as tasks:
+            task = tasks.task(sync, shared=False, rate_limit=rate_limit, batchq={"limit": 1, "key": str})
+            app = App()
+            app.job(name="sync", **handler_options(task))(print)
+        assert limiters_for(app.registry.get("sync").limits, "sync", "w1", [7], {})[-1].name == "sync:7"

@@ -61,6 +61,8 @@ Stamps = dict[str, Stamp | None]
 
 #: The files that the running call has opened, with their status before it first read them. An output has None.
 _opened: dict[str, Status | None] = {}
+#: Those that it has opened for updating, as `numpy.memmap` does by default. They are outputs if they change.
+_updatable: set[str] = set()
 _is_recording = False
 
 
@@ -92,6 +94,7 @@ def call_and_stamp(call: Callable[[], Any], arguments: tuple[Any, ...]) -> tuple
     _listen()
     named = {path: status for path in _texts_in(arguments) if (status := _status_of(path))}
     _opened.clear()
+    _updatable.clear()
     _is_recording = True
     try:
         result = call()
@@ -103,7 +106,7 @@ def call_and_stamp(call: Callable[[], Any], arguments: tuple[Any, ...]) -> tuple
         if now is None:
             continue
         # Native code or another program has written a named file that changes during the call.
-        is_output = before is None or named.get(path, now) != now
+        is_output = before is None or named.get(path, before if path in _updatable else now) != now
         stamps[path] = None if before is None or is_output else Stamp.of(path, before, is_named=path in named)
     return result, stamps
 
@@ -126,18 +129,21 @@ def _listen() -> None:
     def hook(event: str, details: tuple[Any, ...]) -> None:
         if event in {"open", "sqlite3.connect"} and _is_recording:
             # A database changes with the calls' own writes, so it counts as an output.
-            _record(details[0], is_written=event != "open" or bool(details[2] & os.O_ACCMODE))
+            _record(details[0], details[2] if event == "open" else os.O_WRONLY)
 
     sys.addaudithook(hook)
 
 
-def _record(file: object, *, is_written: bool) -> None:
+def _record(file: object, flags: int) -> None:
     if not isinstance(file, str | bytes | PurePath):
         return
     path = os.fsdecode(file)
     if path.startswith(_IGNORED_FOLDERS):
         return
-    if is_written:
+    if flags & os.O_ACCMODE and flags & (os.O_WRONLY | os.O_CREAT | os.O_TRUNC):
         _opened[path] = None
-    elif path not in _opened and not path.endswith(_IGNORED_SUFFIXES) and (status := _status_of(path)):
+        return
+    if flags & os.O_RDWR:
+        _updatable.add(path)
+    if path not in _opened and not path.endswith(_IGNORED_SUFFIXES) and (status := _status_of(path)):
         _opened[path] = status

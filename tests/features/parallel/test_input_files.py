@@ -113,6 +113,18 @@ def test_file_that_only_some_calls_write_is_an_output():
     assert computed(check, items) == []
 
 
+def test_file_that_is_opened_for_updating_is_an_input_unless_a_call_changes_it():
+    def update(path):
+        with open(path, "r+") as file:
+            file.read()
+            file.write("more" if path == "b" else "")
+
+    computed(update, "ab")
+    for path in "ab":
+        Path(path).write_text("changed")
+    assert computed(update, "ab") == ["a"]
+
+
 def test_item_may_have_cycles_and_texts_that_cannot_be_paths():
     item = ["x" * 10_000, "\0", "\ud800", {"path": "a"}]
     item.append(item)
