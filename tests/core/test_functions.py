@@ -98,8 +98,9 @@ def test_harness_awaits_every_hook_in_one_loop(form, is_async_test):
         await asyncio.sleep(0)
         calls.append((name, asyncio.get_running_loop()))
 
-    for name in ("on_worker_start", "on_dead", "on_worker_stop"):
-        getattr(app, name)(form(functools.partial(record, name)))
+    for name in "on_worker_start", "on_worker_stop":
+        getattr(app, name)(form(functools.partial(record, name)), in_tests=True)
+    app.on_dead(form(functools.partial(record, "on_dead")))
 
     @app.job
     def dies():

@@ -20,13 +20,13 @@ def loops(app):
     """Hooks that hold a connection, and a handler `query` that uses it. Lists the loop of each call."""
     seen, state = [], {}
 
-    @app.on_worker_start
+    @app.on_worker_start(in_tests=True)
     async def connect():
         near, state["peer"] = socket.socketpair()
         state["reader"], state["writer"] = await asyncio.open_connection(sock=near)
         seen.append(asyncio.get_running_loop())
 
-    @app.on_worker_stop
+    @app.on_worker_stop(in_tests=True)
     async def disconnect():
         state["writer"].close()
         await state["writer"].wait_closed()
@@ -91,7 +91,7 @@ def test_blocking_call_warns_if_it_cannot_use_the_loop_of_the_hooks(app):
     async def nothing():
         pass
 
-    app.on_worker_start(nothing)
+    app.on_worker_start(nothing, in_tests=True)
     handler = app.job(nothing)
 
     async def test():
@@ -109,7 +109,7 @@ def test_every_kind_of_handler_runs_in_the_thread_of_the_test(app):
     async def note():
         threads.append(threading.current_thread())
 
-    app.on_worker_start(lambda: threads.append(threading.current_thread()))
+    app.on_worker_start(lambda: threads.append(threading.current_thread()), in_tests=True)
     app.on_dead(lambda job: threads.append(threading.current_thread()))
     app.job(note)
     app.job(name="starts_a_loop")(lambda: asyncio.run(note()))

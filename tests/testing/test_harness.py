@@ -212,8 +212,8 @@ def test_async_handler_result_is_awaited(app: App, jobs: Harness) -> None:
 
 def test_worker_hooks_run_once_and_only_if_a_job_runs(app: App) -> None:
     calls: list[str] = []
-    app.on_worker_start(lambda: calls.append("start"))
-    app.on_worker_stop(lambda: calls.append("stop"))
+    app.on_worker_start(lambda: calls.append("start"), in_tests=True)
+    app.on_worker_stop(lambda: calls.append("stop"), in_tests=True)
     app.job(name="h")(lambda: calls.append("job"))
     with app.testing():
         pass

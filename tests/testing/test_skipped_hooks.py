@@ -38,11 +38,11 @@ def test_only_the_marked_hooks_are_skipped(run):
     def disconnect():
         calls.append("disconnect")
 
-    @app.on_worker_start()
+    @app.on_worker_start(in_tests=True)
     def load_model():
         calls.append("load_model")
 
-    @app.on_worker_stop
+    @app.on_worker_stop(in_tests=True)
     def flush():
         calls.append("flush")
 
