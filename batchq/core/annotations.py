@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, time, timedelta
 from enum import Enum
-from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 JSON_CLASSES = (str, int, float, bool, list, dict)
 #: The subclasses that an annotation can restore.
@@ -14,17 +15,22 @@ STANDARD_DICTS = (Counter, OrderedDict, defaultdict)
 #: An attribute of each kind of class with fields.
 _FIELD_LISTS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 
+AnnotationTest = Callable[[Any], bool]
 
-def mentions(annotation: Any, matches: Callable[[Any], bool], depth: int = 0) -> bool:
+
+def mentions(annotation: Any, matches: AnnotationTest, skips: AnnotationTest | None = None, depth: int = 0) -> bool:
+    """Whether an annotation or a part of it matches. The parts of one that `skips` accepts are not searched."""
     if matches(annotation):
         return True
+    if skips is not None and skips(annotation):
+        return False
     if is_typeddict(annotation):
         inner = tuple(get_type_hints(annotation).values())
     else:
         # A `type` statement and a NewType keep their target in an attribute.
         targets = [getattr(annotation, name) for name in ("__value__", "__supertype__") if hasattr(annotation, name)]
         inner = (*targets, *get_args(annotation))
-    return depth < 6 and any(mentions(one, matches, depth + 1) for one in inner)
+    return depth < 6 and any(mentions(one, matches, skips, depth + 1) for one in inner)
 
 
 def is_beyond_json(annotation: Any) -> bool:
@@ -46,6 +52,25 @@ def is_beyond_json(annotation: Any) -> bool:
     if kind in STANDARD_DICTS or any(hasattr(kind, name) for name in _FIELD_LISTS):
         return True
     return hasattr(kind, "__get_pydantic_core_schema__") and not only_validates(kind)
+
+
+def keeps_json(annotation: Any) -> bool:
+    """Whether plain JSON must be left alone, whichever types the annotation's arguments name."""
+    origin = get_origin(annotation)
+    if origin in (Union, UnionType):
+        # For `Model | dict`, pydantic would choose the model, and drop keys. msgspec refuses such a union itself.
+        return mentions(annotation, needs_pydantic) and _has_plain_twin(get_args(annotation))
+    if origin is Annotated or not isinstance(origin, type):
+        return False
+    # The arguments of another class do not describe items. Those of a NumPy array begin with a tuple, its shape.
+    return not (issubclass(origin, Sequence | Mapping) or origin.__module__ == "collections.abc")
+
+
+def _has_plain_twin(members: Sequence[Any]) -> bool:
+    """Whether a union has a plain dict, or a plain list beside another list."""
+    kinds = [get_origin(one) or one for one in members]
+    plain = [kind for kind, one in zip(kinds, members, strict=True) if not mentions(one, is_beyond_json)]
+    return dict in plain or Mapping in plain or (list in plain and kinds.count(list) > 1)
 
 
 def _is_number(annotation: Any) -> bool:

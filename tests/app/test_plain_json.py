@@ -3,15 +3,18 @@
 import enum
 import functools
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, NewType, TypedDict
+from typing import Annotated, Any, NewType, TypedDict
 from uuid import UUID
 
+import numpy
 import pydantic
 import pytest
+from numpy.typing import NDArray
 
 from batchq import App, ConfigError, Middleware
 from batchq.core.argument_check import as_received
@@ -75,6 +78,8 @@ def declare(app, annotation, **options):
         (list[Line], [{"price": "1", "colour": "red"}], [Line(Decimal(1))]),
         (Line, {"price": "1", "weight": float("inf")}, Line(Decimal(1), float("inf"))),
         (Customer, {"name": "Ada"}, Customer(name="Ada")),
+        (Customer | list[str], {"name": "Ada"}, Customer(name="Ada")),
+        (Annotated[Sequence[date], "days"] | None, ["2030-01-31"], [DAY]),
         (pydantic.SecretStr, "abc", pydantic.SecretStr("abc")),
         (list[Event], [{"day": "2030-01-31", "more": 1}], [{"day": DAY, "more": 1}]),
         (tuple[Event, ...], [{"day": "2030-01-31", "more": 1}], ({"day": DAY, "more": 1},)),
@@ -85,6 +90,12 @@ def declare(app, annotation, **options):
         (dict[str, str], {"age": 30}, {"age": 30}),
         (str | Path, "a.txt", "a.txt"),
         (Customer | dict[str, Any], {"other": 1}, {"other": 1}),
+        (Customer | dict[str, Any], {"name": "Ada", "other": 1}, {"name": "Ada", "other": 1}),
+        (list[Customer | dict], [{"name": "Ada", "other": 1}], [{"name": "Ada", "other": 1}]),
+        (list[Customer] | list[dict], [{"name": "Ada", "other": 1}], [{"name": "Ada", "other": 1}]),
+        # The shape of an array is annotated as a tuple.
+        (NDArray[numpy.float64], [1.5], [1.5]),
+        (dict[str, NDArray[numpy.float64]] | None, {"a": [1.5]}, {"a": [1.5]}),
     ],
 )
 def test_handler_gets_the_annotated_type(app, jobs, annotation, plain, expected):
