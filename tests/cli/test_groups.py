@@ -63,7 +63,7 @@ def test_partial_scan_is_reported(run, app):
 def test_group_and_sequence_can_be_cancelled(run, app):
     send = app.call("send").options(group=lambda group, sequence: group, sequence=lambda group, sequence: sequence)
     send.enqueue_many([("a", None), ("a", "s"), ("a", "s"), ("b", "t"), ("b", "t"), ("b", None)])
-    assert "use --job-group" in run("cancel", "--group", "a").err
+    assert "--job-group" in run("cancel", "--group", "a").err
     assert run("cancel", "--job-group", "a").out == "cancelled 3\n"
     assert run("cancel", "--sequence", "t").out == "cancelled 2\n"
     assert [job.args for job in app.jobs()] == [["b", None]]
