@@ -371,3 +371,14 @@ def test_different_results_for_a_reordered_list_are_refused(change, results, sta
         for job in (ref.get() for ref in refs):
             assert job.state == state
             assert state == "completed" or "job.done(result)" in job.errors[0]["error"]
+
+
+@pytest.mark.parametrize(("results", "dead"), [([1, 2], 0), ([ValueError(), None], 2)])
+def test_results_that_are_not_kept_need_no_order(results, dead):
+    app = App("memory:")
+    save = app.job(name="save", batch=2)(lambda jobs: jobs.reverse() or results)
+    with app.testing(raises=False) as jobs:
+        save.enqueue_many([(1,), (2,)])
+        jobs.run_for("1m")
+        totals = app.store.stats("default").totals
+        assert (totals["completed"], totals["dead"]) == (2 - dead, dead)

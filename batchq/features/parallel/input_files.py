@@ -104,6 +104,9 @@ def call_and_stamp(call: Callable[[], Any], arguments: tuple[Any, ...]) -> tuple
     for path, before in (named | _opened).items():
         now = _status_of(path)
         if now is None:
+            if path in named:
+                # The call has moved its input, and another file may take its place.
+                stamps[path] = Stamp.of(path, named[path], is_named=True)
             continue
         # Native code or another program has written a named file that changes during the call.
         is_output = before is None or named.get(path, before if path in _updatable else now) != now
@@ -127,9 +130,10 @@ def _listen() -> None:
     """Python cannot remove the hook, and calls it for frequent events, such as each `id` of a `deepcopy`."""
 
     def hook(event: str, details: tuple[Any, ...]) -> None:
-        if event in {"open", "sqlite3.connect"} and _is_recording:
+        if event in {"open", "os.rename", "sqlite3.connect"} and _is_recording:
             # A database changes with the calls' own writes, so it counts as an output.
-            _record(details[0], details[2] if event == "open" else os.O_WRONLY)
+            file = details[1] if event == "os.rename" else details[0]
+            _record(file, details[2] if event == "open" else os.O_WRONLY)
 
     sys.addaudithook(hook)
 

@@ -125,6 +125,24 @@ def test_file_that_is_opened_for_updating_is_an_input_unless_a_call_changes_it()
     assert computed(update, "ab") == ["a"]
 
 
+def test_file_that_calls_replace_is_an_output():
+    def update_cache(path):
+        Path("new").write_text(read("rates") + path)
+        os.replace("new", "rates")
+
+    computed(update_cache, "ab")
+    assert computed(update_cache, "ab") == []
+
+
+def test_new_file_in_the_place_of_a_moved_input_is_computed():
+    def archive(path):
+        os.rename(path, f"done-{path}")
+
+    computed(archive, "ab")
+    Path("a").write_text("the next delivery")
+    assert computed(archive, "ab") == ["a"]
+
+
 def test_item_may_have_cycles_and_texts_that_cannot_be_paths():
     item = ["x" * 10_000, "\0", "\ud800", {"path": "a"}]
     item.append(item)
