@@ -100,7 +100,14 @@ def is_needed(producer: Producer, queue: str, options: JobOptions, when: When = 
 async def is_needed_for_caller(producer: Producer, queue: str, options: JobOptions, when: When = None) -> bool:
     """The same for async code. If `async_to_sync` has started it, its queries run in that caller's transaction."""
     executors = getattr(getattr(sys.modules.get("asgiref.sync"), "AsyncToSync", None), "executors", None)
-    if getattr(executors, "current", None) is None or not _can_hold(producer, queue, options, when):
+    if (executor := getattr(executors, "current", None)) is None:
+        return False
+    from batchq.integrations import django
+
+    # Under any synchronous middleware, every async view has such a caller. Asking it would wait for the view's queries.
+    if django.has_no_transaction(getattr(executor, "_work_thread", None)):
+        return False
+    if not _can_hold(producer, queue, options, when):
         return False
     try:
         return await in_callers_thread(_is_in_transaction)

@@ -6,7 +6,7 @@ from django.core import checks
 from batchq.django import app, follow_test_runner, real_url
 from batchq.errors import ConfigError
 from batchq.features.outbox import tables_of
-from batchq.integrations.django import SHARED_CACHE, shared_caches
+from batchq.integrations.django import SHARED_CACHE, shared_caches, watch_connections
 
 
 class BatchqConfig(AppConfig):
@@ -18,6 +18,7 @@ class BatchqConfig(AppConfig):
         app.producer.read_code()
         tables_of(app.producer)
         checks.register(_check_caches)
+        watch_connections()
 
 
 def _check_caches(**kwargs: object) -> list[checks.Error]:

@@ -149,6 +149,20 @@ PROGRAMS = {
         assert {job.state.value for job in app.jobs()} == FREE
         assert async_to_sync(view)() == asyncio.run(view()) == FREE
     """,
+    "async view with a slow query": """
+        import asyncio, threading
+        from asgiref.sync import async_to_sync, sync_to_async
+        async def view():
+            enqueued = threading.Event()
+            query = asyncio.create_task(sync_to_async(enqueued.wait)(20))
+            await asyncio.sleep(0)
+            await mail.aenqueue()
+            await mail.aenqueue_many([()])
+            enqueued.set()
+            return await query
+        connection.ensure_connection()
+        assert async_to_sync(view)()
+    """,
     "waits": """
         earlier = mail.enqueue()
         with atomic():
