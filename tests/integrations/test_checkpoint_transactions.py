@@ -195,7 +195,7 @@ def test_a_step_that_commits_just_before_the_last_attempt_fails_is_progress(engi
         ref = work.enqueue()
         harness.run_for(1.5)
         assert (ref.status(), rows(engine)) == ("delayed", [1])
-    assert [record.getMessage() for record in caplog.records] == []
+    assert [record.batchq["event"] for record in caplog.records] == ["attempt_failed"] * 2
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

@@ -88,16 +88,13 @@ class TasksInTransactions(TransactionTestCase):
             assert self.seen == []
         assert self.seen == [("READY", [1, 2]), ("RUNNING", [1, 2])]
 
-    def test_only_an_unset_option_gives_a_warning(self):
+    def test_a_task_waits_for_the_commit_unless_the_option_is_false(self):
         self.enterContext(app.testing())
-        with self.assertNoLogs("batchq", "WARNING"):
-            tasks.add.enqueue(1, 2)
-            with transaction.atomic():
-                assert app.get(self.backend(False).enqueue(tasks.add, [1, 2], {}).id)
-        with self.assertLogs("batchq", "WARNING") as logs, transaction.atomic():
-            assert all(app.get(tasks.add.enqueue(1, n).id) for n in range(2))
-        [line] = logs.output
-        assert "ENQUEUE_ON_COMMIT" in line
+        with transaction.atomic():
+            assert app.get(self.backend(False).enqueue(tasks.add, [1, 2], {}).id)
+            result = tasks.add.enqueue(1, 2)
+            assert app.get(result.id) is None
+        assert app.get(result.id)
 
     def test_the_option_must_be_a_boolean(self):
         with pytest.raises(ImproperlyConfigured, match="True or False"):
