@@ -43,7 +43,7 @@ def run_hours(jobs, hours):
 @pytest.mark.parametrize("path", ["/status/503", "/status/429?Retry-After=9"])
 def test_broken_endpoint_does_not_delay_another_on_its_host(app, jobs, receiver, path):
     deliver = register(app, private=True)
-    deliver.enqueue_many((receiver.url + path, n) for n in range(10))
+    deliver.enqueue_many((receiver.url + path, n) for n in range(20))
     jobs.run_pending()
     healthy = deliver.enqueue(f"{receiver.url}/healthy", {})
     jobs.run_pending()
@@ -54,19 +54,19 @@ def test_broken_endpoint_does_not_delay_another_on_its_host(app, jobs, receiver,
 def test_connection_failures_open_the_circuit_of_the_host(app, jobs):
     deliver = register(app, private=True)
     url = f"http://127.0.0.1:{free_port()}"
-    deliver.enqueue_many((f"{url}/{n % 2}", n) for n in range(12))
+    deliver.enqueue_many((f"{url}/{n % 2}", n) for n in range(22))
     jobs.run_pending()
     assert open_circuits(app) == [f"deliver:{host_of(url)}"]
 
 
-@pytest.mark.parametrize(("limits", "name"), [(None, "deliver"), ([Limit(limit=50)], "deliver/1")])
-def test_host_circuit_keeps_its_name_with_and_without_limits(app, jobs, receiver, limits, name):
+@pytest.mark.parametrize("limits", [None, [Limit(limit=50, name="all")]])
+def test_host_circuit_keeps_its_name_with_and_without_limits(app, jobs, receiver, limits):
     deliver = register(app, private=True, limits=limits)
-    app.open_circuit(f"{name}:{host_of(receiver.url)}", "webhooks", 7200)
+    app.open_circuit(f"deliver:{host_of(receiver.url)}", "webhooks", 7200)
     deliver.options(max_attempts=2).enqueue(receiver.url, {})
     jobs.run_for(3600)
     assert receiver.got == []
-    app.close_circuit(f"{name}:{host_of(receiver.url)}", "webhooks")
+    app.close_circuit(f"deliver:{host_of(receiver.url)}", "webhooks")
     jobs.run_pending()
     assert len(receiver.got) == 1
 
