@@ -57,8 +57,8 @@ def test_signatures_and_annotations_are_read_in_few_places():
         "inspect.getfullargspec": set(),
         "inspect.get_annotations": set(),
         "annotationlib.get_annotations": set(),
-        # Both modules report that error. Others use `ArgumentTypes.annotation`.
-        "typing.get_type_hints": {"core/arguments.py", "features/imports/annotations.py"},
+        # These report that error, or `names_mentioning` catches it. Others use `ArgumentTypes.annotation`.
+        "typing.get_type_hints": {"core/annotations.py", "core/arguments.py", "features/imports/annotations.py"},
     }
     found = {name: set() for name in readers}
     for path in (ROOT / "batchq").rglob("*.py"):

@@ -77,7 +77,7 @@ def test_cancelled_calls_and_closed_loops_do_not_affect_other_calls() -> None:
     def send(queue, jobs):
         sending.set()
         proceed.wait()
-        return [job.id for job in jobs], [True] * len(jobs), False
+        return [(job.id, True, False) for job in jobs]
 
     bridge = Bridge(send, None)
 
