@@ -1,4 +1,5 @@
 -- Makes dead or retained jobs ready again, with new attempt budgets and no deadline. Their tokens keep growing.
+-- A delayed job with new arguments only gets those.
 --
 -- ARGV  the journal entry that discards all steps, and for each job: its id; to replace its arguments, the SHA-1 of its
 --       row and a new row, or else '' and ''; and a journal entry that says where it restarts, or ''
@@ -50,9 +51,15 @@ end
 local requeued, previous, missing = {}, {dead = {}, completed = {}}, {}
 
 local function requeue(id, digest, edited, restart)
-  if not rows.has_ended(id) then return rows.exists(id) and 'refused' or 'unknown' end
+  local stays_delayed = edited and rows.exists(id) and redis.call('ZSCORE', K.delayed, id)
+  if not stays_delayed and not rows.has_ended(id) then return rows.exists(id) and 'refused' or 'unknown' end
   local row = rows.read(id)
   if edited and redis.sha1hex(row) ~= digest then return 'refused' end
+  if stays_delayed then
+    rows.replace(id, edited)
+    redis.call('HDEL', K.checkpoints, id)
+    return 'ok'
+  end
   local policy = record.stored_policy(row) or {}
   local refused = policy.key and retake_key(id, policy)
   if refused then return refused end

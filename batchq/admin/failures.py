@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice, product
@@ -18,6 +19,7 @@ By = Literal["error", "job", "queue", "host"]
 
 #: The states of dead jobs, and of failed jobs that will run again.
 FAILED = (State.DEAD, State.DELAYED, State.PENDING, State.ACTIVE)
+MAX_MESSAGE = 500
 
 
 @dataclass(slots=True)
@@ -36,6 +38,8 @@ class FailureGroup:
     workers: set[str] = field(default_factory=set)
     #: How many of the delayed jobs wait for a limit or a circuit, so that skipping their delay has no effect.
     limited: int = 0
+    #: How many jobs have each message, with its type. Only the start of a long one counts.
+    messages: Counter[str] = field(default_factory=Counter)
 
     @property
     def count(self) -> int:
@@ -93,6 +97,7 @@ class Failures:
             elif at_ms < group.first_ms:
                 group.first_ms = at_ms
             group.counts[job.state] += 1
+            group.messages[job.failure[:MAX_MESSAGE]] += 1
             if job.id in limited:
                 group.limited += 1
             group.workers.add(job.worker)

@@ -81,6 +81,8 @@ def dead(
 
 def _row(one: FailureGroup, by: str, now_ms: int, *, retrying: bool) -> tuple[str, ...]:
     error = first_line(mask_text(one.newest.failure))
+    if by == "error" and len(one.messages) > 1:
+        error = f"({len(one.messages):,} messages) {error}"
     cells = {
         "HANDLER": one.job,
         "QUEUE": one.queue,

@@ -134,6 +134,11 @@ def _duration(ms: int | None) -> str:
     return "-" if ms is None else span(ms, tenths=True)
 
 
+def _state(one: ScheduleInfo) -> str:
+    is_also_paused = one.paused and one.state != "paused"
+    return ",".join([one.state, *(["paused"] if is_also_paused else []), *one.marks])
+
+
 def _table(found: Sequence[ScheduleInfo], now_ms: int) -> None:
     OutputTable(
         *(Column("NAME"), Column("QUEUE", optional=4), Column("WHEN", optional=5), Column("STATE", fixed=True)),
@@ -142,7 +147,7 @@ def _table(found: Sequence[ScheduleInfo], now_ms: int) -> None:
         *(Column("RUNS", right=True, optional=1), Column("SKIPPED", right=True, optional=2)),
     ).page(
         (
-            *(one.name, one.queue, _timing(one), ",".join([one.state, *one.marks])),
+            *(one.name, one.queue, _timing(one), _state(one)),
             "not started" if one.last_state == "pending" else _relative(one.last_ms, now_ms),
             "".join(_SYMBOLS.get(run.outcome, "?") for run in one.outcomes[:5]) or "-",
             *(_duration(one.last_duration_ms), _relative(one.last_success_ms, now_ms), _relative(one.due_ms, now_ms)),

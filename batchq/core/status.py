@@ -35,6 +35,11 @@ def needs_deployment(job: Job) -> Literal["unknown_handler", "bad_arguments", "c
     return "unknown_handler" if error.get("kind") == UnknownHandler.__name__ else "bad_arguments"
 
 
+def is_editable(job: Job) -> bool:
+    """Whether the job is dead, or parked for its arguments before its first step."""
+    return job.state is State.DEAD or (needs_deployment(job) == "bad_arguments" and not job.has_steps)
+
+
 def intended_handler(job: Job) -> str | None:
     """Return "add" for a parked job named "tasks.add", if the worker's stored error suggests that handler."""
     name = job.job.rpartition(".")[2]

@@ -99,12 +99,21 @@ def lay_out(steps: Sequence[StepInfo]) -> GraphLayout:
             nodes.append(GraphNode(x, y, members[0], len(members), job))
             place.update({step.index: (x, y + NODE_HEIGHT // 2) for step in members})
     links = sorted({(place[parent], place[index]) for index in parents for parent in parents[index]})
-    bend = (COLUMN - NODE_WIDTH) // 2
-    edges = [
-        f"M{x + NODE_WIDTH},{y}C{x + NODE_WIDTH + bend},{y} {u - bend},{v} {u},{v}" for (x, y), (u, v) in links if x < u
-    ]
+    edges = [_edge(start, end, nodes) for start, end in links if start[0] < end[0]]
     width = max(0, len(columns) - 1) * COLUMN + NODE_WIDTH + 4
-    return GraphLayout(width, (rows - 1) * ROW + NODE_HEIGHT + 4, nodes, edges, focus)
+    return GraphLayout(width, rows * ROW, nodes, edges, focus)
+
+
+def _edge(start: tuple[int, int], end: tuple[int, int], nodes: Sequence[GraphNode]) -> str:
+    """Return a path that crosses each column on its way in the nearest gap between two nodes."""
+    (x, y), bend = start, (COLUMN - NODE_WIDTH) // 2
+    path = f"M{x + NODE_WIDTH},{y}"
+    for left in range(x + COLUMN, end[0], COLUMN):
+        gaps = [node.y + (NODE_HEIGHT + ROW) // 2 for node in nodes if node.x == left]
+        lane = min(gaps, key=lambda gap: abs(gap - y), default=y)
+        path += f"C{left - bend},{y} {left - bend},{lane} {left},{lane}H{left + NODE_WIDTH}"
+        y = lane
+    return f"{path}C{end[0] - bend},{y} {end[0] - bend},{end[1]} {end[0]},{end[1]}"
 
 
 def _focus(steps: Sequence[StepInfo]) -> int | None:

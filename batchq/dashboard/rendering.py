@@ -16,6 +16,7 @@ from zlib import crc32
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from batchq.core.gates import describe_failures
+from batchq.core.hints import SHORTENED_RUNS
 from batchq.core.json import orjson
 from batchq.core.masking import MAX_PASSWORD, mask_passwords
 from batchq.core.run import Run
@@ -24,7 +25,7 @@ from batchq.core.text import escape_controls, plural, span, utf8
 from batchq.dashboard.charts import line_chart
 from batchq.features.history.handlers import is_beyond_buckets
 from batchq.host import POOL_PLACE
-from batchq.job import Job
+from batchq.job import Job, new_id
 
 ASSETS = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "icon.svg": "image/svg+xml"}
 #: The entries of the menu, and the pages that share each.
@@ -95,10 +96,10 @@ def pretty(value: object) -> str:
     return shorten(text, MAX_VALUE) + ("\nUse batchq show --json for the full value." if len(text) > MAX_VALUE else "")
 
 
-def editable(value: object) -> str:
+def editable(value: object, indent: int | None = 2) -> str:
     """Return JSON that is not changed by being displayed, unless it has a password."""
-    text = json.dumps(value, indent=2, ensure_ascii=False)
-    return text if clean(text) == text else json.dumps(value, indent=2)
+    text = json.dumps(value, indent=indent, ensure_ascii=False)
+    return text if clean(text) == text else json.dumps(value, indent=indent)
 
 
 def compact(value: object) -> str:
@@ -175,7 +176,6 @@ def _environment() -> Environment:
         relative,
         timestamp,
         plural,
-        editable,
         line_chart,
         status_of,
         describe_status,
@@ -186,8 +186,10 @@ def _environment() -> Environment:
     environment.globals.update(
         MENU=MENU,
         POOL_PLACE=POOL_PLACE,
+        SHORTENED_RUNS=SHORTENED_RUNS,
         STATUSES=STATUSES,
         url=url,
+        form_id=new_id,
         assets={name: url(f"static/{name}", v=crc32(asset(name))) for name in ASSETS},
     )
     return environment

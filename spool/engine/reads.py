@@ -54,9 +54,10 @@ _DUE = sql(
 )
 # Positions are times in us, except for the small numbers that 0.2.0 assigned. Those of resumed jobs have a lead.
 _LIMITED = sql(
-    f"SELECT count(*),?2-max(CASE WHEN place>1e12 THEN (?2-CAST(place/1000 AS INTEGER))%{RESUMED_LEAD_US // 1000} END) "
-    "FROM waiter WHERE queue=?1"
+    f"SELECT count(*),?2-max(CASE WHEN place>1e12 THEN (?2-CAST(place/1000 AS INTEGER))%{RESUMED_LEAD_US // 1000} END),"
+    "id FROM waiter WHERE queue=?1"
 )
+_ROW_AFTER_FIRST_CLAIM = sql("SELECT CAST(row AS BLOB) FROM job WHERE queue=? AND id=? AND attempts=1")
 _GET = sql(f"SELECT {_JOB} FROM job WHERE queue=? AND id=?")
 
 #: The columns that order the jobs of each state.
@@ -97,7 +98,9 @@ def stats(database: Database, queue: str) -> QueueStats:
         since, now_ms = _oldest_ready_ms(db, queue), database.clock.now_us() // 1000
         [[calls, blocked, halted]] = db.execute(_OTHER_COUNTS, (queue,))
         [[due, due_age_ms]] = db.execute(_DUE, (queue, now_ms))
-        [[limited, limited_ms]] = db.execute(_LIMITED, (queue, now_ms))
+        [[limited, limited_ms, oldest_id]] = db.execute(_LIMITED, (queue, now_ms))
+        if limited_ms:
+            limited_ms = min(limited_ms, _first_ready_ms(db, queue, oldest_id) or limited_ms)
     counters = dict(zip(COUNTERS, row, strict=False))
     return QueueStats(
         paused=bool(counters["paused"]),
@@ -112,6 +115,14 @@ def stats(database: Database, queue: str) -> QueueStats:
         limited=limited,
         oldest_limited_age_ms=max(0, now_ms - (limited_ms or now_ms)),
     )
+
+
+def _first_ready_ms(db: sqlite3.Connection, queue: str, job_id: str) -> int | None:
+    """Return when a job became ready for its first claim. That is unknown after another claim, and in a sequence."""
+    for [row] in db.execute(_ROW_AFTER_FIRST_CLAIM, (queue, job_id)):
+        summary = summarize(row)
+        return None if summary.fields["sequence"] else summary.ready_ms
+    return None
 
 
 def _oldest_ready_ms(db: sqlite3.Connection, queue: str) -> int | None:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 import threading
 from contextlib import contextmanager, suppress
+from datetime import date
+from decimal import Decimal
 
 import pytest
 import uvicorn
@@ -117,7 +119,7 @@ def test_forms_and_selected_rows_work_and_are_accessible(app, page):
         jobs.run_pending()
         page.click("summary >> text=Edit and requeue")
         assert_accessible()
-        page.fill("[name=args]", '["second try"]')
+        page.fill("[name='arg.text']", "second try")
         page.click("text=Requeue with these arguments")
         page.get_by_text("Waits for a worker").wait_for()
         assert [job.args for job in app.jobs()] == [["second try"]]
@@ -134,6 +136,77 @@ def test_forms_and_selected_rows_work_and_are_accessible(app, page):
         page.goto(f"{base}?queue=default")
         assert page.get_by_role("region", name="No pool is running").bounding_box()["y"] < 220
         assert_accessible()
+
+
+def test_form_explains_wrong_values_and_sends_exact_ones_once(app, page):
+    calls = []
+
+    @app.job(name="pay")
+    def pay(amount: Decimal, due: date, note: str | None = "none given"):
+        calls.append((amount, due, note))
+
+    with app.testing() as jobs, mounted(app, page):
+        page.goto(f"{page.url}enqueue?job=pay")
+        page.fill("[name='arg.amount']", "19.90")
+        page.fill("[name='arg.due']", "2026-02-30")
+        page.fill("[name='arg.note']", " two")
+        page.keyboard.press("Shift+Enter")
+        page.keyboard.type("lines ")
+        page.keyboard.press("Enter")
+        page.locator(".argument:has([name='arg.due']:focus) .error", has_text="due:").wait_for()
+        assert (page.input_value("[name='arg.amount']"), list(app.jobs())) == ("19.90", [])
+
+        def lose_reply(route):
+            route.fetch()
+            route.abort()
+
+        page.route("**/actions/enqueue", lose_reply, times=1)
+        page.fill("[name='arg.due']", "2026-03-01")
+        page.keyboard.press("Enter")
+        page.get_by_text("Failed to fetch").wait_for()
+        page.keyboard.press("Enter")
+        page.get_by_text("Waits for a worker").wait_for()
+        page.get_by_text("This form has already enqueued").wait_for()
+        jobs.run_pending()
+        page.click("summary >> text=Run again")
+        page.fill("[name='arg.note']", "")
+        page.select_option("[name='empty.arg.note']", label="None")
+        page.click("text=Enqueue as a new job")
+        page.get_by_text("Waits for a worker").wait_for()
+        jobs.run_pending()
+    assert [(str(amount), due, note) for amount, due, note in calls] == [
+        ("19.90", date(2026, 3, 1), " two\nlines "),
+        ("19.90", date(2026, 3, 1), None),
+    ]
+
+
+def test_refused_filter_or_download_and_a_reset_are_reported_in_the_page(app, page, tmp_path):
+    (tmp_path / "rows.csv").write_text("text,padding\nfirst,x\n")
+    with app.testing() as jobs, mounted(app, page):
+        base = page.url
+        page.goto(f"{base}runs")
+        page.fill("[name=since]", "yesterday")
+        page.keyboard.press("Enter")
+        page.locator("#toast", has_text="Invalid since").wait_for()
+        assert (page.url, page.input_value("[name=since]")) == (f"{base}runs", "yesterday")
+
+        imported = app.import_file(tmp_path / "rows.csv", app.die)
+        jobs.run_pending()
+        page.goto(f"{base}imports?id={imported.id}")
+        with page.expect_download() as download:
+            page.click("text=Download as CSV")
+        assert "first" in download.value.path().read_text()
+        page.route("**/failed-rows.csv*", lambda route: route.fulfill(status=503, body="The store is down."))
+        page.click("text=Download as CSV")
+        page.locator("#toast", has_text="The store is down.").wait_for()
+
+        app.set_limit("echo", limit=1)
+        page.goto(f"{base}limits")
+        page.click("td a.name")
+        page.wait_for_url(re.compile(r"/limit\?"))
+        page.click("button:text-is('Reset')")
+        page.wait_for_url(f"{base}limits")
+        page.locator("#toast", has_text="Reset echo").wait_for()
 
 
 def go_back(page, address):

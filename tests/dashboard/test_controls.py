@@ -1,7 +1,5 @@
 """Changing limits and quieting pools from the dashboard."""
 
-from typing import Literal
-
 from batchq import App
 from batchq.core.states import State
 from tests.support.dashboard import HTML, connect
@@ -23,7 +21,9 @@ def test_limit_is_set_by_name_changed_on_its_page_and_reset(app, client):
         assert "<img src=x" not in client.html("/limits")
         [row] = client.get("/limits.json").json()["rows"]
         client.submit(f"/actions/set-limit?queue=default&key={row['params']['key']}", limit="3")
-        assert "limit 3, until reset" in client.text(f"/limit?queue=default&key={row['params']['key']}")
+        assert "override is limit 3, rate 5/1s, until 20" in client.text(
+            f"/limit?queue=default&key={row['params']['key']}"
+        )
         assert "Reset limited:" in client.press("/limits", "Reset")
         assert app.limits("default") == []
         for wrong in ({"name": "limted", "limit": "1"}, {"name": "echo"}, {"name": "echo", "limit": "1", "for": "0s"}):
@@ -40,10 +40,8 @@ def test_read_only_dashboard_has_no_controls(app):
     assert app.store.quiet_request("m1") is None
 
 
-def test_pool_that_cannot_follow_is_not_asked_to_be_quiet(app, client):
+def test_pool_that_has_ended_is_not_asked_to_be_quiet(app, client):
     assert "no longer running" in client.submit("/actions/quiet?id=m1&count=1").text
-    app.store.publish("m1", POOL, 60_000)
-    assert "older release" in client.submit("/actions/quiet?id=m1&count=1").text
     assert app.store.quiet_request("m1") is None
 
 
@@ -74,28 +72,6 @@ def test_running_pool_follows_the_dashboard(rig):
         rig.until_counts(done=4, pending=2)
         client.press("/workers", "Unquiet")
         rig.until_counts(done=6)
-
-
-def test_enqueue_form_reads_false_and_none_or_asks(app, client):
-    @app.job(name="migrate")
-    def migrate(plain, force: bool, limit: int | None, name: str, notify=True):
-        pass
-
-    typed = {"plain": "1", "force": "False", "limit": "None", "name": "False", "notify": "False"}
-    fields = {"job": "migrate", "can_confirm": 1} | {f"arg.{name}": text for name, text in typed.items()}
-    client.submit("/actions/enqueue", **fields)
-    assert "enter false" in client.submit("/actions/enqueue", **fields | {"arg.plain": "False"}).json()["detail"]
-    [job] = app.jobs()
-    assert (list(job.args), job.kwargs) == ([1, False, None, "False"], {"notify": False})
-
-
-def test_enqueue_form_keeps_a_choice_that_is_named_none(app, client):
-    @app.job(name="export")
-    def export(compression: Literal["None", "Gzip"]):
-        pass
-
-    client.submit("/actions/enqueue", job="export", **{"arg.compression": "None"})
-    assert [list(job.args) for job in app.jobs()] == [["None"]]
 
 
 def test_backlog_has_no_button_that_would_change_other_jobs(app, client):

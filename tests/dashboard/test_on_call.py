@@ -59,8 +59,8 @@ def test_finished_job_can_run_again_only_if_its_arguments_were_recorded_exactly(
     refs += [invoice.enqueue(1, copies=many) for many in ([0] * 900, dict.fromkeys(map(str, range(900))))]
     jobs.run_pending()
     pages = [client.html(f"/job?id={ref.id}") for ref in refs]
-    assert ["actions/enqueue?queue=billing&amp;job=billing.invoice" in page for page in pages] == [True] + [False] * 4
-    client.submit("/actions/enqueue?queue=billing&job=billing.invoice", args='[1, "short"]', kwargs="{}")
+    assert ["actions/run-again" in page for page in pages] == [True] + [False] * 4
+    client.send_form(f"/job?id={refs[0].id}")
     assert [job.args for job in app.jobs()] == [[1, "short"]]
 
 
@@ -126,15 +126,15 @@ def test_dead_step_is_edited_and_its_workflow_continues(app, jobs, client, invoi
         last = flow.add(app.echo, flow.add(invoice, -1, copies=2**53 + 1))
     jobs.run_pending()
     page, action = f"/job?id={flow.id}.0", f"/actions/edit?queue=billing&id={flow.id}.0"
-    assert '"copies": 9007199254740993' in client.text(page).partition("Edit and requeue")[2]
+    assert "copies 9007199254740993" in client.text(page).partition("Edit and requeue")[2]
     assert "has not been enqueued" in client.text(f"/job?id={flow.id}.1")
-    for args in ("[1", "{}", "[" * 300 + "]" * 300):
-        assert client.submit(action, args=args).status_code == 400
-    assert client.submit(action, args="[7]", kwargs='{"copies": 3}').status_code == 200
+    for copies in ("[1", "[" * 300 + "]" * 300):
+        assert client.send_form(page, copies=copies).status_code == 400
+    assert client.send_form(page, customer="7", copies="3").status_code == 200
     jobs.run_pending()
     assert last.result() == 3
     assert re.search("Completed .* Attempt 1 completed .* Attempt 1 dead .* With the arguments -1", client.text(page))
-    assert client.submit(action, args="[7]").text == "Only a dead job can be edited."
+    assert client.submit(action).text == "Only a dead or parked job can be edited."
 
 
 def test_enqueue_form_defaults_to_the_priority_of_the_handler(app, client):
@@ -145,7 +145,7 @@ def test_enqueue_form_defaults_to_the_priority_of_the_handler(app, client):
 
 
 def test_enqueue_form_validates_and_enqueues_a_job(app, jobs, client, invoice, caplog):
-    assert re.search("customer int code str copies", client.text("/enqueue?job=billing.invoice"))
+    assert re.search("customer int code str .* copies", client.text("/enqueue?job=billing.invoice"))
     fields = {"job": "billing.invoice", "arg.customer": "4711", "arg.code": "007", "arg.copies": '["a"]'}
     for wrong in ({"arg.customer": ""}, {"arg.customer": "x"}, {"arg.copies": "[1"}, {"job": "ech"}, {"delay": "x"}):
         assert client.submit("/actions/enqueue", **fields | wrong).status_code == 400, wrong

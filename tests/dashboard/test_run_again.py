@@ -1,6 +1,5 @@
 """The forms that create a job keep its types and metadata, or say that they cannot."""
 
-import re
 from contextvars import ContextVar
 from decimal import Decimal
 
@@ -43,7 +42,7 @@ def completed(app, jobs, owner, **kwargs):
     [(None, {"price": Decimal(25)}), ("acme", {"price": None}), ("acme", {}), (None, {"headers": {}})],
 )
 def test_run_again_repeats_the_call(app, calls, jobs, client, owner, kwargs):
-    assert client.run_again(completed(app, jobs, owner, **kwargs).id).is_success
+    assert client.send_form(f"/job?id={completed(app, jobs, owner, **kwargs).id}").is_success
     assert [job.sequence for job in app.jobs(state="pending")] == ["invoices"]
     jobs.run_pending()
     first, second = calls
@@ -54,31 +53,41 @@ def test_run_again_repeats_the_call(app, calls, jobs, client, owner, kwargs):
 def test_run_again_is_refused_if_the_history_has_only_the_arguments(app, calls, jobs, client, owner, price):
     ref = completed(app, jobs, owner, price=price, headers={})
     assert "types and metadata were not recorded" in client.text(f"/job?id={ref.id}")
-    assert client.submit("/actions/enqueue", job="invoice", queue="default", copy_of=ref.id).status_code == 400
+    assert client.submit("/actions/run-again", queue="default", id=ref.id).status_code == 400
 
 
 def test_a_redact_hook_prevents_a_copy(app, calls, jobs):
     ref = completed(app, jobs, "acme", price=Decimal(25))
     with connect(app, redact=lambda job: job) as client:
-        assert client.submit("/actions/enqueue", job="invoice", queue="default", copy_of=ref.id).status_code == 400
+        assert client.submit("/actions/run-again", queue="default", id=ref.id).status_code == 400
 
 
-def test_the_form_refuses_a_value_that_a_worker_would_park(app, calls, jobs, client):
-    assert client.submit("/actions/enqueue", job="invoice", args='["much"]').status_code == 400
-    assert "Warning" not in client.submit("/actions/enqueue", job="invoice", args='["2.50"]').json()["message"]
-    assert len(jobs.run_pending()) == 1
-    assert calls == [(Decimal("2.50"), None, {})]
+def test_run_again_keeps_a_group_and_a_sequence_unless_the_handler_derives_them(app, jobs, client):
+    @app.job(group=lambda tenant, number: tenant, unique=True)
+    def bill(tenant: str, number: int): ...
+
+    ref = bill.options(sequence="march").enqueue("acme", 1)
+    jobs.run_pending()
+    for changes in ({}, {"tenant": "globex"}):
+        client.send_form(f"/job?id={ref.id}", **changes)
+    assert "same unique key" in client.send_form(f"/job?id={ref.id}").json()["message"]
+    assert [(job.group, job.sequence) for job in app.jobs()] == [("acme", "march"), ("globex", "march")]
 
 
-def test_the_form_asks_before_it_enqueues_another_type(app, jobs, client):
-    @app.job
-    def invoice(price: int): ...
+@pytest.mark.parametrize("result", [False, True])
+@pytest.mark.parametrize("args", [(), ("wait…",), ("***",), (b"\x00",)])
+def test_run_again_is_offered_whenever_the_arguments_are_known(app, jobs, client, args, result):
+    calls = []
 
-    fields = dict(re.findall(r'type="hidden" name="(\w+)" value="(\w+)"', client.html("/enqueue?job=invoice")))
-    fields["arg.price"] = "2.5"
-    reply = client.submit("/actions/enqueue", **fields).json()
-    assert "price as float instead of int" in reply["detail"]
-    assert not list(app.jobs())
-    client.submit("/actions/enqueue", **fields, **reply["params"])
-    assert "Warning: " in client.submit("/actions/enqueue", job="invoice", args="[2.5]").json()["message"]
-    assert len(list(app.jobs())) == 2
+    @app.job(result=result)
+    def note(text=None):
+        calls.append(text)
+
+    page = f"/job?id={note.enqueue(*args).id}"
+    jobs.run_pending()
+    if args == (b"\x00",) and not result:
+        assert "were not recorded" in client.text(page)
+        return
+    assert client.send_form(page).is_success
+    jobs.run_pending()
+    assert calls == [*(args or [None])] * 2

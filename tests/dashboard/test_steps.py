@@ -198,9 +198,9 @@ def test_restart_and_edit_choose_which_steps_run_again(app, client, jobs, calls)
     assert client.submit(f"{url}&count=2").status_code == 400
     assert '<select name="steps" required>' in client.html(page)
     edit = f"/actions/edit?queue=default&id={ref.id}"
-    assert client.submit(edit, args='[["a", "d"]]').status_code == 400
+    assert client.submit(edit, **{"arg.names": '["a", "d"]'}).status_code == 400
     for steps in ("keep", "discard"):
-        assert client.submit(edit, args='[["a", "d"]]', steps=steps).status_code == 200
+        assert client.submit(edit, steps=steps, **{"arg.names": '["a", "d"]'}).status_code == 200
         jobs.run_pending()
     assert "".join(calls) == "abc" + "bc" + "d" + "ad"
 

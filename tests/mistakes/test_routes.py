@@ -163,7 +163,7 @@ def send_as_operator(app, ids, command):
     for name in "command", "validated_command":
         assert command("enqueue", name, "--kwargs", json.dumps(JSON)).err == ""
     with connect(app) as client:
-        client.run_again(ids["run_again"])
+        client.send_form(f"/job?id={ids['run_again']}")
         client.submit("/actions/enqueue", job="form", **{f"arg.{name}": text for name, text in CELLS.items()})
 
 

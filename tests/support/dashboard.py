@@ -31,13 +31,19 @@ class Client(TestClient):
     def submit(self, url, **fields):
         return self.post(url, data=fields, headers=OWN_PAGE)
 
-    def run_again(self, job_id):
-        """Submit this form of a job's page without editing it."""
-        page = self.html(f"/job?id={job_id}")
-        url, form = re.search(r'Run again</summary>.*?data-action="\.(.*?)"(.*?)</form>', page, re.S).groups()
-        fields = re.findall(r'<textarea name="(\w+)".*?>(.*?)</textarea>', form, re.S)
-        fields += re.findall(r'name="(\w+)" value="(.*?)"', form)
-        return self.submit(html.unescape(url), **{name: html.unescape(text) for name, text in fields})
+    def form(self, page):
+        """Return the address and the contents of a page's form for arguments, as a browser would submit it."""
+        pattern = r'data-action="\.(/actions/(?:enqueue|edit|run-again).*?)"(.*?)</form>'
+        url, form = re.search(pattern, self.html(page), re.S).groups()
+        fields = re.findall(r'<textarea name="(.*?)".*?>\n(.*?)</textarea>', form, re.S)
+        fields += re.findall(r'name="([^"]*)"(?:><option)? value="(.*?)"', form)
+        return html.unescape(url), {name: html.unescape(text) for name, text in fields}
+
+    def send_form(self, page, if_empty=(), **changes):
+        """Submit that form, with other text for some parameters."""
+        url, fields = self.form(page)
+        fields |= {name if name in fields else f"arg.{name}": text for name, text in changes.items()}
+        return self.submit(url, **fields | {f"empty.arg.{name}": choice for name, choice in dict(if_empty).items()})
 
     def press(self, page, label):
         """Press the first button with this label, confirm, and return the message."""

@@ -17,9 +17,11 @@ from batchq.features.imports.reports.queries import ImportRecord, ImportStats, f
 from batchq.features.imports.reports.tables import (
     FAILED_COLUMNS,
     csv_line,
+    describe_missing_rows,
     failed_table,
     from_cell,
     highlights,
+    is_duplicate,
     to_cell,
 )
 from batchq.features.workflows.queries import (
@@ -73,7 +75,9 @@ def imports(context: Context) -> Values:
 
     def read() -> Values:
         table = failed_table(context.store, one, rejected_cells=can_download)
-        values = context.paged(table.rows)
+        all_rows = list(table.rows)
+        values = context.paged(all_rows)
+        values["missing"] = describe_missing_rows(one, len(all_rows) - sum(map(is_duplicate, all_rows)))
         rows = [_masked(one.record, table.header, row) for row in values["rows"]]
         return values | {"header": table.header, "rows": rows}
 

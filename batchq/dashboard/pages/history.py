@@ -36,7 +36,7 @@ def runs(context: Context) -> Values:
         group=params.get("job_group"),
         since_ms=context.time_ms("since"),
         # `before` keeps new runs from shifting the later pages.
-        until_ms=context.number("before") or context.time_ms("until"),
+        until_ms=context.number("before") or context.time_ms("until", is_end=True),
         argument=params.get("argument"),
         registry=context.app.registry,
         exact_first=True,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from secrets import token_hex
 
 from batchq.admin.timeline import Timeline, describe_cancellation
 from batchq.core.masking import mask_text
@@ -41,7 +40,6 @@ def steps_of(context: Context, job: Job) -> Values:
         "_sleeps": any(step.key.kind == "sleep" and step.state == "waiting" for step in saved.steps),
         # Where the bar of a wait that has not ended stops.
         "_open_end_ms": job.since_ms if job.state is State.DEAD else context.now_ms,
-        "_form_id": token_hex(8),
     }
 
 

@@ -46,6 +46,7 @@ class QueueSample(NamedTuple):
     completed: int
     #: Retries and deaths.
     failed: int
+    #: This includes the jobs that wait for a limit.
     pending: int
     #: It comes from `record_baseline`, so its time and its pending jobs were not measured.
     is_baseline: bool = False
@@ -53,7 +54,8 @@ class QueueSample(NamedTuple):
     @classmethod
     def of(cls, stats: QueueStats, at_ms: int) -> QueueSample:
         totals = stats.totals
-        return cls(at_ms, totals["completed"], totals["retried"] + totals["dead"], stats.counts["pending"])
+        waiting = stats.counts["pending"] + stats.limited
+        return cls(at_ms, totals["completed"], totals["retried"] + totals["dead"], waiting)
 
     def encode(self) -> bytes:
         numbers = b"%d %d %d %d" % (self.at_ms, self.completed, self.failed, self.pending)
@@ -98,7 +100,7 @@ def record(store: Store, *queues: str) -> dict[str, QueueSample]:
     writes = []
     for queue, levels in zip(queues, store.levels(queues), strict=True):
         now_ms = store.estimate_now_ms(queue)
-        samples[queue] = QueueSample(now_ms, levels.completed, levels.failed, levels.pending)
+        samples[queue] = QueueSample(now_ms, levels.completed, levels.failed, levels.pending + levels.limited)
         slots = (HOUR.slot(now_ms), DAY.slot(now_ms))
         writes.append((queue, slots, samples[queue].encode()))
     store.save_samples(writes)

@@ -1,0 +1,113 @@
+"""One field of the form for arguments: how it shows a stored value, and how it reads the text that is submitted."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from decimal import Decimal
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from batchq.core.payload import parse
+from batchq.core.type_check import members_of
+from batchq.dashboard.rendering import clean, editable
+
+if TYPE_CHECKING:
+    from batchq.core.conversion import Converter
+
+#: In the place of a value that the call does not have.
+ABSENT: Final = object()
+#: The form shows defaults in this spelling.
+_CONSTANTS = {"True": True, "False": False, "None": None}
+#: What an empty field can stand for.
+_IF_EMPTY = {"absent": ABSENT, "none": None, "text": ""}
+_ONE_LINE = 80
+
+#: "text" is taken as it is typed, a "cell" is converted as in an import, and "json" is for all other parameters.
+Reading = Literal["text", "cell", "json"]
+
+
+@dataclass(slots=True)
+class Field:
+    #: The name of its input.
+    key: str
+    label: str
+    annotation: str = ""
+    #: The parameter's default as text, "" if it may be left out without one, and None if it is required.
+    default: str | None = ""
+    reading: Reading = "json"
+    allows_none: bool = False
+    #: The JSON value of the job that the form starts from.
+    stored: Any = field(default=ABSENT, repr=False)
+    converter: Converter | None = field(default=None, repr=False)
+
+    @property
+    def text(self) -> str:
+        """The text that the field starts with."""
+        if self.stored is ABSENT or (self.stored is None and self.reading != "json"):
+            return ""
+        if type(self.stored) is str and self.reading != "json":
+            return self.stored
+        line = editable(self.stored, indent=None)
+        return line if len(line) <= _ONE_LINE else editable(self.stored)
+
+    @property
+    def if_empty(self) -> dict[str, str]:
+        """The choices for an empty field, with their labels. The first is selected."""
+        choices = {"absent": "an error" if self.default is None else "left out"}
+        if self.reading != "json" and self.allows_none:
+            choices["none"] = "None"
+        if self.reading == "text":
+            choices["text"] = "empty text"
+        selected = next((name for name in choices if _IF_EMPTY[name] == self.stored), "absent")
+        return {selected: choices[selected]} | choices
+
+    def read(self, form: Mapping[str, str]) -> tuple[Any, bool]:
+        """Return the value, and whether it is the stored one, which is still JSON. Raises ValueError or TypeError."""
+        text = form.get(self.key, self.text)
+        if not (text if self.reading == "text" else text.strip()):
+            return self._read_empty(form.get(f"empty.{self.key}", next(iter(self.if_empty)))), False
+        # The field cannot show whether a cell was stored as text, so that is converted.
+        if text == self.text and not (self.reading == "cell" and type(self.stored) is str):
+            return self.stored, True
+        plain = text if self.reading == "text" else self._parse(text.strip())
+        return plain if self.converter is None else self.converter.read_entered(plain, self.label), False
+
+    def _read_empty(self, choice: str) -> Any:
+        if choice != "absent" and choice in self.if_empty:
+            return _IF_EMPTY[choice]
+        if self.default is None:
+            raise ValueError(f"{self.label} is required.")
+        return ABSENT
+
+    def _parse(self, text: str) -> Any:
+        if text[0] in "[{" or (self.reading == "json" and text[0] == '"'):
+            value = parse(text, self.label)
+            json.loads(text, parse_float=self._check_digits)
+            return value
+        if self.reading == "cell":
+            return text
+        if text in _CONSTANTS:
+            return _CONSTANTS[text]
+        with suppress(json.JSONDecodeError):
+            json.loads(text, parse_float=self._check_digits)
+            return parse(text, self.label)
+        return text
+
+    def _check_digits(self, number: str) -> None:
+        if Decimal(number) != Decimal(repr(float(number))):
+            raise ValueError(f"{self.label}: {number:.60} would be rounded. Put it in quotes, or use fewer digits.")
+
+
+def reading_of(annotation: Any, stored: Any) -> Reading:
+    """Decide how the field of an annotated parameter is read, given the value that it starts with."""
+    kinds = set(members_of(annotation)) - {None, NoneType}
+    # A browser changes a carriage return, and the page escapes other control characters.
+    is_shown_exactly = type(stored) is str and "\r" not in stored and clean(stored) == stored
+    if type(stored) is str and not is_shown_exactly:
+        return "json"
+    if kinds == {str}:
+        return "text" if is_shown_exactly or stored is ABSENT or stored is None else "json"
+    return "cell" if kinds.isdisjoint((str, Any, object)) and stored != "" else "json"

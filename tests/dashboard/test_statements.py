@@ -1,0 +1,147 @@
+"""An action changes only what it names, and every count and statement is true."""
+
+import re
+from datetime import UTC, datetime
+from types import SimpleNamespace
+
+from batchq.cli.schedules import _state
+from batchq.dashboard import graph, web
+from batchq.errors import StoreUnavailable
+from batchq.features.history import samples
+
+
+def test_an_action_needs_the_full_name_of_a_handler(app, jobs, client):
+    for name in ("send", "mail.send", "billing.post"):
+        app.job(name=name)(lambda: None).enqueue()
+    assert "needs the handler's full name" in client.press("/jobs?job=post", "Purge all matching")
+    assert client.press("/jobs?job=send", "Purge all matching") == "Purged 1 pending job."
+    assert sorted(job.job for job in app.jobs()) == ["billing.post", "mail.send"]
+
+
+def test_an_error_group_lists_its_different_messages(app, jobs, client):
+    app.die.enqueue_many([("HTTP 404",), ("HTTP 503",), ("HTTP 503",)])
+    jobs.run_pending()
+    assert "2 jobs: Dead: HTTP 503 1 job: Dead: HTTP 404" in client.text("/failures")
+    [group] = client.get("/failures.json").json()["rows"]
+    detail = client.ask(f"/actions/purge?state=dead&group={group['id']}")["detail"]
+    assert detail.splitlines()[1:] == ["2 jobs: Dead: HTTP 503", "1 job: Dead: HTTP 404"]
+
+
+def test_a_second_override_keeps_what_it_does_not_give(app, jobs, client):
+    client.submit("/actions/set-limit", name="echo", rate="1/m", **{"for": "1h"})
+    jobs.run_for(600)
+    assert "limit 2, rate 1/1m for 50m" in client.submit("/actions/set-limit", name="echo", limit="2").json()["message"]
+    app.set_limit("echo", rate="5/m")
+    [gate] = app.store.gates("default")
+    assert (gate.override.text, gate.override.until_ms) == ("limit 2, rate 5/1m", app.store.now_ms() + 3_000_000)
+
+
+def test_search_says_that_long_arguments_were_not_searched(app, jobs, client):
+    app.job(name="note")(lambda text: None).enqueue("x" * 5000 + "needle")
+    jobs.run_pending()
+    for page in ("search", "runs"):
+        assert "not searched whole" in client.text(f"/{page}?search=needle")
+
+
+def test_a_job_that_dies_of_its_arguments_has_a_run(app, jobs):
+    @app.job(validate=True)
+    def count(number: int): ...
+
+    ref = count.enqueue("abc")
+    jobs.run_pending()
+    assert ref.get().reason == "bad_arguments"
+    assert [(run.outcome, run.args) for run in app.runs()] == [("dead", ["abc"])]
+
+
+def test_an_import_mentions_its_deleted_and_excluded_rows(app, jobs, client, tmp_path):
+    (tmp_path / "rows.csv").write_text("text,padding\na,x\nb,x\nTotal,x\n")
+    page = f"/imports?id={app.import_file(tmp_path / 'rows.csv', app.die, exclude_rows='text=Total').id}"
+    jobs.run_pending()
+    assert "missing" not in client.text(page)
+    app.purge(state="dead", error="b")
+    assert re.search("1 excluded row .* Of the 2 failed rows, 1 are missing", client.text(page))
+
+
+def test_lag_and_drain_time_count_the_jobs_behind_a_limit(app, backend, jobs, client):
+    app.job(name="call", rate="1/s")(lambda: None).enqueue_many([()] * 100)
+    backend.advance(30_000)
+    jobs.run_pending()
+    stats = app.store.stats("default")
+    assert (stats.counts["pending"], stats.limited, stats.lag_ms) == (0, 99, 30_000)
+    samples.record(app.store, "default")
+    jobs.run_for(9)
+    assert re.search(r"39s 1m \d+s Pause", client.text("/"))
+
+
+def test_a_growing_backlog_is_a_problem_while_every_worker_is_busy(app, backend, jobs, client):
+    app.echo.enqueue()
+    samples.record(app.store, "default")
+    backend.advance(10_000)
+    app.echo.enqueue()
+    for state, is_problem in (("idle", False), ("busy", True)):
+        app.store.publish("m", {"id": "m", "queues": ["default"], "workers": [{"state": state}]}, 60_000)
+        assert ("growing while every worker is busy" in client.text("/")) == is_problem
+    assert re.search('href="./backlog[^>]*>growing<', client.html("/"))
+
+
+def test_cancelling_a_job_that_has_started_says_what_was_done(app, jobs, client):
+    replies = []
+
+    @app.job
+    def first():
+        replies.append(client.ask(f"/actions/cancel?state=delayed&queue=default&id={own.id}", count=1))
+
+    own = first.enqueue()
+    jobs.run_pending()
+    assert [reply["message"] for reply in replies] == ["Asked 1 active job to stop."]
+
+
+def test_no_alarm_before_a_pool_could_have_reported_again(app, jobs, client, monkeypatch):
+    def refuse():
+        raise StoreUnavailable("down")
+
+    clock = SimpleNamespace(now=100.0)
+    monkeypatch.setattr(web, "monotonic", lambda: clock.now)
+    app.echo.enqueue()
+    with monkeypatch.context() as outage:
+        outage.setattr(app.store, "now_ms", refuse)
+        assert client.get("/").status_code == 503
+    assert "No pool" not in client.text("/")
+    clock.now += web.RECOVERY_S
+    assert "No pool is running" in client.text("/")
+
+
+def test_an_inactive_schedule_is_also_shown_as_paused(app, backend, jobs, client):
+    jobs.run_for(1)
+    client.submit("/actions/pause-schedule?queue=default&name=leap-day")
+    backend.advance(600_000)
+    [one] = app.schedules()
+    assert _state(one) == "inactive,paused"
+    assert "leap-day inactive paused" in client.text("/schedules")
+    assert re.search("queue mail .* No schedules in this queue", client.text("/schedules?queue=mail"))
+
+
+def test_one_date_for_since_and_until_selects_that_day(app, jobs, client):
+    app.echo.enqueue()
+    jobs.run_for(1)
+    day = datetime.fromtimestamp(app.runs()[0].ended_ms / 1000, UTC).date()
+    assert len(client.get(f"/runs.json?since={day}&until={day}").json()["rows"]) == 1
+
+
+def test_resuming_a_cancelled_workflow_says_so(app, jobs, client):
+    with app.workflow("report") as flow:
+        flow.add(app.die, "no")
+    jobs.run_pending()
+    flow.cancel()
+    reply = client.ask(f"/actions/resume-workflow?id={flow.id}")
+    assert (reply["changed"], reply["message"]) == (False, "Nothing was restarted, because the workflow is cancelled.")
+
+
+def test_an_edge_does_not_run_behind_a_step(app, jobs):
+    with app.workflow("report") as flow:
+        first = flow.add(app.echo)
+        flow.add(app.echo, [first, flow.add(app.echo, first)])
+    layout = graph.lay_out(list(flow.steps()))
+    [(left, lane)] = [match.groups() for edge in layout.edges for match in re.finditer(r" (\d+),(\d+)H", edge)]
+    [middle] = [node for node in layout.nodes if node.x == int(left)]
+    assert middle.y + graph.NODE_HEIGHT < int(lane) < layout.height
