@@ -557,11 +557,12 @@ class Simulation:
 
     def requeue_jobs(self, ids):
         edits = {job_id: Edit(kwargs={"edit": self.rng.choice(PADDINGS)}) for job_id in ids if self.chance(0.3)}
+        delayed = {job.id for job in self.model.jobs.values() if job.state == "delayed"}
         results = self.store.requeue(Q, ids, edits)
         self.record("requeue", ids, results.codes)
         assert (results.codes, results.holders) == self.model.requeue(ids, edits)
         for n in self.model.requeue_order(ids):
-            if results.codes[n] == "ok":
+            if results.codes[n] == "ok" and ids[n] not in delayed:
                 job = self.model.jobs[ids[n]]
                 self.guarantees.requeued(job.id, is_forced=bool(job.call and job.call.key and not job.has_taken_key))
         self.check_wake_ups()
