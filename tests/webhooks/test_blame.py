@@ -55,8 +55,11 @@ def test_407_from_the_proxy_is_retried_and_opens_no_circuit(app, jobs, scheme):
     assert (ref.get().state, ref.get().errors[0]["kind"], open_circuits(app)) == (State.DELAYED, "SenderFailed", [])
 
 
-def test_407_without_a_proxy_is_final(receiver):
-    assert attempt(f"{receiver.url}/status/407").state is State.DEAD
+def test_407_without_a_proxy_is_the_receivers_failure(receiver):
+    url = f"{receiver.url}/status/407"
+    job = attempt(url)
+    assert (job.state, job.errors[0]["kind"]) == (State.DELAYED, "DeliveryFailed")
+    assert attempt(url, dead_statuses=[407]).state is State.DEAD
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])

@@ -53,8 +53,8 @@ def test_idempotency_key_of_a_delivery_is_kept_but_not_one_for_all_deliveries(re
     ("status", "state"),
     [
         *((status, None) for status in (200, 204)),
-        *((status, State.DEAD) for status in (301, 400, 404, 410)),
-        *((status, State.DELAYED) for status in (408, 425, 429, 500, 503)),
+        *((status, State.DEAD) for status in (400, 410, 422)),
+        *((status, State.DELAYED) for status in (301, 404, 408, 425, 429, 500, 503)),
     ],
 )
 def test_response_status_completes_retries_or_fails_the_job(
