@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
@@ -58,3 +59,8 @@ def redefines_class(new: type, old: type) -> bool:
     methods = [value for value in vars(new).values() if inspect.isfunction(value)]
     is_same_name = (new.__module__, new.__qualname__) == (old.__module__, old.__qualname__)
     return new is not old and is_same_name and any(map(is_interactive, methods))
+
+
+def public_class(module: str, name: str) -> Any:
+    """Return one of batchq's public classes, or None. Stored data may name a module from which it has since moved."""
+    return getattr(sys.modules["batchq"], name, None) if module.startswith("batchq.core.") else None
