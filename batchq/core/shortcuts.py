@@ -39,6 +39,17 @@ class Shortcut(NamedTuple):
     #: Reads text in the usual spelling. Raises ValueError for a date such as 2026-02-30.
     read: Callable[[str], Any]
 
+    def read_column(self, values: list[Any]) -> list[Any]:
+        """Convert each distinct text once. Raises ValueError unless every value is valid or in the usual spelling."""
+        invalid = set(map(type, values)) - self.valid_classes
+        if not invalid:
+            return values
+        texts = {one for one in values if type(one) is str}
+        if invalid != {str} or not all(map(self.is_usual, texts)):
+            raise ValueError("a value needs its converter")
+        converted = dict(zip(texts, map(self.read, texts), strict=True))
+        return list(map(converted.get, values, values))
+
 
 NO_SHORTCUT = Shortcut(frozenset(), re.compile(_NO_TEXT).fullmatch, str)
 

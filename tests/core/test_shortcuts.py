@@ -10,6 +10,7 @@ import pytest
 
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.conversion import Converter
+from batchq.core.shortcuts import shortcut_for
 
 SCALARS = (str, bool, int, float, Decimal, date, datetime)
 ANNOTATIONS = (
@@ -121,3 +122,19 @@ def test_extra_keyword_does_not_get_the_annotation_of_another_name():
     args, kwargs = ["1", "2"], dict.fromkeys(["first", "rest", "return"], "3")
     ArgumentTypes(handler).convert(args, kwargs, (), validate=True)
     assert [*args, *kwargs.values()] == [1, 2, "3", "3", "3"]
+
+
+@pytest.mark.gate
+def test_column_gives_the_values_of_its_cells_or_is_left_to_them():
+    draw, converted = random.Random(0), 0
+    for annotation in ANNOTATIONS:
+        shortcut, general = shortcut_for(annotation), Converter(annotation)
+        cells = (*WORDS, *NOT_TEXT, *(random_text(draw) for _ in range(100)))
+        for column in ([cell, other, cell] for cell in cells for other in (cell, None, 1, "1")):
+            try:
+                values = shortcut.read_column(column)
+            except ValueError:
+                continue
+            converted += values != column
+            assert list(map(repr, values)) == [outcome(general.validate, cell, "") for cell in column], annotation
+    assert converted > 100

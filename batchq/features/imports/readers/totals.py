@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from operator import add
 
 from batchq.core.cells import Numbers
@@ -55,13 +54,17 @@ class Sums:
         if self._rows > _MAX_SUMMED:
             return False
         numbers = [_number(cells[place], column) for place, column in self._columns]
-        if all(not one or abs(one - total) < 0.005 for one, total in zip(numbers, self._sums, strict=True)):
+        if all(map(_is_sum, numbers, self._sums)):
             filled = sum(map(bool, cells))
             is_bare = not cells[0] and filled == sum(bool(cells[place]) for place, _ in self._columns)
             self._has_found = self._rows > 1 and any(numbers) and (is_bare or _has_word(cells))
         self._rows += 1
         self._sums = list(map(add, self._sums, numbers))
         return self._has_found
+
+
+def _is_sum(number: float, total: float) -> bool:
+    return not number or abs(number - total) < 0.005
 
 
 def _has_word(cells: Sequence[str]) -> bool:
@@ -71,6 +74,9 @@ def _has_word(cells: Sequence[str]) -> bool:
 def _number(text: str, column: Numbers) -> float:
     """Like a spreadsheet's sum, this takes any other text for 0."""
     if column.style != "comma" or type(text) is not str:
-        with suppress(ValueError):
+        # This runs for each cell, and `suppress` would take three times as long.
+        try:
             return float(text or 0)
+        except ValueError:
+            pass
     return float(column.parse(text, column.style or "point") or 0)
