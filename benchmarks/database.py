@@ -3,8 +3,9 @@
 The figures are the user and system time of every process but PostgreSQL, with start-up, and the peak memory of the
 largest one. A bad row violates a CHECK constraint. Only batchq and pgloader load the rest of such a file.
 
-The clean and bad files have three columns, and batchq runs the manual's recipe. The wide file has 20, which batchq
-reads with `--types handler` and `validate=True`, and which the script converts to the same types.
+batchq runs the manual's recipe. The clean and bad files have three columns. The wide and long files have 20, and differ
+in the length of one. For those, the recipe gets annotations and `validate=True`, and the script converts the cells to
+the same types. In the case `text`, the recipe has no annotations, and PostgreSQL parses the cells.
 
 Needs PostgreSQL's server programs, and the `test` and `test-apps` extras. pgloader must be on PATH, and --python must
 have pandas, SQLAlchemy, pyarrow and dlt[postgres]. A loader that is missing is reported and skipped.
@@ -36,8 +37,9 @@ TABLE = "CREATE TABLE orders (number bigint PRIMARY KEY, customer text, total nu
 BAD_EVERY = 1000
 #: The flags of each way to run batchq.
 MODES = {"--pack": ["--pack"], "typed": ["--pack", "--types", "number:int,total:decimal?"], "unpacked": []}
-WIDE_MODES = {"--pack": ["--pack", "--types", "handler"], "unpacked": ["--types", "handler"]}
-FILES = ["clean", "bad", "wide"]
+WIDE_MODES = {"--pack": ["--pack"], "text": ["--pack"], "unpacked": []}
+WIDE_FILES = ["wide", "long"]
+FILES = ["clean", "bad", *WIDE_FILES]
 #: A child inherits its parent's peak memory, so a small process starts the command and reports its usage.
 METER = """
 import os, sys
@@ -54,8 +56,8 @@ class Usage(NamedTuple):
 
 def write_file(path: Path, rows: int) -> int:
     """Write the kind of file that the path names, and return the number of good rows."""
-    if path.stem == "wide":
-        database_wide.write_file(path, rows)
+    if path.stem in WIDE_FILES:
+        database_wide.write_file(path, rows, is_long=path.stem == "long")
         return rows
     bad = range(BAD_EVERY // 3, rows, BAD_EVERY) if path.stem == "bad" else range(0)
     with path.open("w") as file:
@@ -74,20 +76,17 @@ def usages(folder: Path) -> list[Usage]:
     return [Usage(*map(float, line.split())) for line in (folder / "usage").read_text().splitlines()]
 
 
-def write_app(folder: Path, path: Path) -> str:
+def write_app(folder: Path, path: Path, mode: str) -> str:
     """Put the app that loads this file into the folder, and return its name."""
-    if path.stem == "wide":
-        for name in ("database_wide.py", "database_work.py"):
-            shutil.copy(rig.HERE / name, folder)
-        return "database_work:app"
     [recipe] = [block for block in blocks(DOCS / "import-database.md") if block.title == "warehouse.py"]
-    (folder / recipe.title).write_text(recipe.text)
+    text = database_wide.adapt(recipe.text, is_typed=mode != "text") if path.stem in WIDE_FILES else recipe.text
+    (folder / recipe.title).write_text(text)
     return "warehouse:app"
 
 
-def with_batchq(folder: Path, path: Path, url: str, *flags: str) -> list[Usage]:
+def with_batchq(folder: Path, path: Path, url: str, mode: str, *flags: str) -> list[Usage]:
     """Return the usage of the importer, the pool and Redis."""
-    env = {"BATCHQ_URL": url, "BATCHQ_APP": write_app(folder, path)}
+    env = {"BATCHQ_URL": url, "BATCHQ_APP": write_app(folder, path, mode)}
     if is_redis := url.startswith("redis:"):
         env["BATCHQ_SPOOL"] = str(folder / "fallback")
     served_s, batchq = rig.redis_cpu_s(url) if is_redis else 0, (sys.executable, "-m", "batchq")
@@ -112,7 +111,7 @@ def with_peer(folder: Path, path: Path, name: str, python: str) -> list[Usage]:
     else:
         if name == "script":
             python = sys.executable
-            name = "wide_script" if path.stem == "wide" else name
+            name = "wide_script" if path.stem in WIDE_FILES else name
         start(folder, python, str(rig.HERE / "database_peers.py"), name, str(path)).wait()
     return usages(folder)
 
@@ -128,8 +127,10 @@ def compare(
 ) -> None:
     """Run the loaders in turn, so that they meet the same load."""
     good = write_file(path, args.rows)
-    table, flags = (database_wide.TABLE, WIDE_MODES) if path.stem == "wide" else (TABLE, MODES)
-    peers = [name for name in args.peers if name not in MODES and (path.stem != "bad" or name == "pgloader")]
+    table, flags = (database_wide.TABLE, WIDE_MODES) if path.stem in WIDE_FILES else (TABLE, MODES)
+    peers = [
+        name for name in args.peers if name not in MODES | WIDE_MODES and (path.stem != "bad" or name == "pgloader")
+    ]
     modes = ["--pack", *(name for name in args.peers if name in flags)]
     runs: dict[tuple[str, str], list[list[Usage]]] = defaultdict(list)
     loaders = [(store, mode) for mode in modes for store in stores] + [("", name) for name in peers]
@@ -137,7 +138,7 @@ def compare(
         database.execute(f"DROP SCHEMA public CASCADE; CREATE SCHEMA public; {table}")
         folder = Path(tempfile.mkdtemp(dir=path.parent))
         if store:
-            used = with_batchq(folder, path, stores[store](), *flags[name])
+            used = with_batchq(folder, path, stores[store](), name, *flags[name])
         else:
             used = with_peer(folder, path, name, args.python)
         if (loaded := database.execute("SELECT count(*) FROM orders")[0][0]) != good:
@@ -149,7 +150,7 @@ def compare(
 
 def report(runs: dict[tuple[str, str], list[list[Usage]]]) -> None:
     totals = {key: [sum(one.cpu_s for one in run) for run in repeats] for key, repeats in runs.items()}
-    bases = {name: rig.middle(totals["", name]) for name in ("pgloader", "script") if ("", name) in totals}
+    bases = {name: rig.middle(totals["", name]) for name in ("dlt", "pgloader", "script") if ("", name) in totals}
     for (store, name), seconds in totals.items():
         cpu_s, repeats = rig.middle(seconds), runs[store, name]
         memory = max(one.memory_mib for run in repeats for one in run)
@@ -164,12 +165,17 @@ def report(runs: dict[tuple[str, str], list[list[Usage]]]) -> None:
 
 
 def main() -> None:
-    peers = ["script", "pgloader", "pandas", "dlt", "typed", "unpacked"]
+    peers = ["script", "pgloader", "pandas", "dlt", "typed", "text", "unpacked"]
     args = rig.begin(
         __doc__,
         rows=rig.Option(500_000, 2000, "N", "rows in the file"),
-        files=rig.Option(FILES, FILES, "KIND", "clean, bad (one row in 1,000), or wide (20 typed columns)"),
-        peers=rig.Option(peers, ["script"], "NAME", "other loaders; typed adds --types, and unpacked omits --pack"),
+        files=rig.Option(FILES, FILES, "KIND", "clean, bad (one row in 1,000), wide (20 typed columns) or long"),
+        peers=rig.Option(
+            peers,
+            ["script"],
+            "NAME",
+            "other loaders; typed adds --types, text omits annotations, unpacked omits --pack",
+        ),
         python=rig.Option(sys.executable, sys.executable, "PATH", "the interpreter that has pandas and dlt"),
     )
     if not set(args.files) <= set(FILES):

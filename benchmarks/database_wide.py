@@ -1,10 +1,11 @@
-"""The wide file of database.py: orders with 20 columns, of which 11 are not text."""
+"""The wide files of database.py, and their app: orders with 20 columns, of which 11 are not text."""
 
 from __future__ import annotations
 
 import csv
 import inspect
 import random
+import re
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -47,12 +48,35 @@ def order(
 COLUMNS = list(inspect.signature(order).parameters)
 
 
-def write_file(path: Path, rows: int) -> None:
+def adapt(recipe: str, *, is_typed: bool) -> str:
+    """Edit the manual's recipe for this table. No key is repeated, so its upsert never runs."""
+    names = ", ".join(COLUMNS)
+    edits = {r"(?<=COPY orders \()[^)]+": names}
+    if is_typed:
+        parameters = ", ".join(f"{name}: {order.__annotations__[name]}" for name in COLUMNS)
+        imports = "from datetime import date, datetime\nfrom decimal import Decimal\n"
+        edits[r"def order\(.*\n.*\n.*"] = f"{imports}def order({parameters}) -> list:\n    return [{names}]"
+        edits["signature=order"] = "signature=order, validate=True"
+    else:
+        edits |= {r"(?<=def order\()[^)]+": names, r"(?<=for cell in \()[^)]+": names}
+    for pattern, replacement in edits.items():
+        recipe, count = re.subn(pattern, replacement, recipe)
+        if count != 1:
+            raise RuntimeError(f"The recipe has {count} matches of {pattern}")
+    return recipe
+
+
+def write_file(path: Path, rows: int, *, is_long: bool) -> None:
+    """As JSON, a row has about 400 bytes, or 720 with a long note."""
     draw = random.Random(1)
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, COLUMNS, lineterminator="\n")
         writer.writeheader()
-        writer.writerows(_random_order(number, draw) for number in range(rows))
+        for number in range(rows):
+            row = _random_order(number, draw)
+            if is_long:
+                row["note"] = f"Order {number}: " + "please ring twice, and leave it at the door. " * 7
+            writer.writerow(row)
 
 
 def _random_order(number: int, draw: random.Random) -> dict[str, object]:

@@ -43,7 +43,11 @@ pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
 
 @pytest.mark.parametrize(
     "name",
-    [*NAMES, "celery_tasks", "cluster", "database", "defaults", "deployment", "fleet", "outage", "parallel", "compare"],
+    [
+        *NAMES,
+        *("celery_tasks", "cluster", "compare", "database", "defaults", "deployment", "fleet", "outage", "parallel"),
+        "workbooks",
+    ],
 )
 def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) -> None:
     doc = ast.get_docstring(ast.parse((BENCHMARKS / f"{name}.py").read_text()))
@@ -76,7 +80,13 @@ def test_database_benchmark_loads_each_file_on_both_stores() -> None:
     with tempfile.TemporaryDirectory() as folder:
         # PostgreSQL may run as another user.
         Path(folder).chmod(0o755)
-        assert sum("batchq --pack" in line for line in smoke("database", Path(folder))) == 6
+        assert sum("batchq --pack" in line for line in smoke("database", Path(folder))) == 8
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_workbook_benchmark_compares_with_its_script(tmp_path: Path) -> None:
+    assert "times the script" in smoke("workbooks", tmp_path)[-1]
 
 
 @pytest.mark.process
