@@ -58,7 +58,9 @@ def test_column_with_both_marks_gets_no_advice_to_choose_one(shop):
 
 
 def test_list_of_types_cannot_leave_an_annotated_cell_as_text(shop):
-    with pytest.raises(ConfigError, match=r"receives paid as text .* a list in --types \(types= in Python\)"):
+    with pytest.raises(
+        ConfigError, match=r"receives paid as text .* a list in --types \(types= in Python\).* annotate each"
+    ):
         shop.deploy("n, paid: bool").send("n,paid\n1,false\n", types="n:int")
     shop.send("n,paid\n1,false\n", types="n:int,paid:bool")
     assert shop.work() == [(1, False)]

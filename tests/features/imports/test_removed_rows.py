@@ -75,6 +75,7 @@ def test_table_needs_restart_once_a_later_file_was_imported(spool, flags):
     export(spool, 3, *flags)
     spool.write("failed.csv", (spool.folder / "failed.csv").read_bytes().replace(b'"x"', b'"9"'))
     spool.run("import", "failed.csv", *OPTIONS).ended(2, "A later version of the file has been imported")
+    spool.run("import", "failed.csv", *OPTIONS, "--only-changed").ended(2, "--restart instead of --only-changed")
     assert 9 not in [job.kwargs["qty"] for job in spool.jobs()]
     spool.run("import", "failed.csv", *OPTIONS, "--restart").ended(0)
     assert 9 in [job.kwargs["qty"] for job in spool.jobs()]

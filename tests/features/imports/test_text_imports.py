@@ -97,6 +97,16 @@ def test_next_version_of_a_file_that_had_text_is_converted(shop):
     assert shop.work() == [(0, Decimal("9.50"), Color.RED)]
 
 
+@pytest.mark.filterwarnings("ignore:.*the file is not compared with an earlier import")
+@pytest.mark.parametrize("spelling", [{"date_order": "dmy"}, {"decimal": "comma"}])
+def test_option_that_later_files_need_does_not_refuse_a_file_that_had_text(shop, spelling):
+    text, parameters = "total;day\n1,500;01/02/2026\n", "total: Decimal, day: date"
+    shop.deploy(parameters, conversion=Conversion.NONE).send(text, only_changed=True)
+    shop.work()
+    summary = shop.deploy(parameters).send(text, only_changed=True, **spelling)
+    assert (summary.was_finished, shop.work()) == (True, [])
+
+
 @pytest.mark.gate
 def test_interrupted_comparison_with_text_repeats_no_row(shop):
     shop.deploy(PARAMETERS, conversion=Conversion.NONE).send(rows("csv", ["8,50"] * 1400))
