@@ -33,6 +33,13 @@ def test_total_that_adds_up_is_rejected(shop, rows, items):
     assert [item for item, _ in shop.work()] == items
 
 
+@pytest.mark.parametrize("first", ["Total food", ""])
+def test_row_with_more_text_than_a_subtotal_is_data(shop, first):
+    rows = f"Tea,a,1\nJam,b,2\n{first},,3\nColgate Total,c,4\nTotal Care floss,d,5\nTotal care,,9\nGrand total,,12\n"
+    shop.deploy("item: str, code: str, price: int").send(f"item,code,price\n{rows}")
+    assert [item for item, *_ in shop.work()] == ["Tea", "Jam", "Colgate Total", "Total Care floss"]
+
+
 def test_total_stays_rejected_until_it_is_edited(shop):
     shop.deploy("item: str, price: int").send("item,price\nTea,1\nJam,2\nSum,3\n")
     shop.work()

@@ -40,27 +40,36 @@ def has_total(cells: Iterable[object]) -> bool:
 
 
 class Sums:
-    """Finds totals. The first must add up, and have a word for totals or only numbers. Later ones need the word."""
+    """Finds totals. The first must add up, and have a word for totals or only numbers.
+
+    A later one needs the word, and no more cells of text than the first, because a product can be "Colgate Total".
+    """
 
     def __init__(self, columns: Sequence[tuple[int, Numbers]]) -> None:
         self._columns = columns
         self._sums = [0.0] * len(columns)
         self._rows = 0
         self._has_found = False
+        self._most_texts = 1
 
     def is_total(self, cells: Sequence[str]) -> bool:
         if self._has_found:
-            return _has_word(cells)
+            return _has_word(cells) and self._count_texts(cells) <= self._most_texts
         if self._rows > _MAX_SUMMED:
             return False
         numbers = [_number(cells[place], column) for place, column in self._columns]
         if all(map(_is_sum, numbers, self._sums)):
-            filled = sum(map(bool, cells))
-            is_bare = not cells[0] and filled == sum(bool(cells[place]) for place, _ in self._columns)
+            texts = self._count_texts(cells)
+            is_bare = not (cells[0] or texts)
+            self._most_texts = max(1, texts)
             self._has_found = self._rows > 1 and any(numbers) and (is_bare or _has_word(cells))
         self._rows += 1
         self._sums = list(map(add, self._sums, numbers))
         return self._has_found
+
+    def _count_texts(self, cells: Sequence[str]) -> int:
+        """Count the filled cells outside the columns of numbers."""
+        return sum(map(bool, cells)) - sum(bool(cells[place]) for place, _ in self._columns)
 
 
 def _is_sum(number: float, total: float) -> bool:
