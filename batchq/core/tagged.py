@@ -23,7 +23,7 @@ from typing import Any
 
 from batchq.core.blobs import Blobs
 from batchq.core.json import orjson
-from batchq.core.payload import MAX_DEPTH, pack
+from batchq.core.payload import MAX_DEPTH, pack, try_pack_shallow
 
 TAG = "$batchq"
 #: If a value's bytes and arrays total more, they go to a blob. As Base64, less fits the default `result_max`.
@@ -64,6 +64,8 @@ def _is_standard(dtype: Any) -> bool:
 
 def pack_tagged(value: Any, path: str, blobs: Blobs) -> tuple[bytes, bool]:
     """Like `pack`, but also for the four kinds. Return the JSON and whether it has tags. May raise BlobError."""
+    if (plain := try_pack_shallow(value)) is not None:
+        return plain, False
     found: list[tuple[Tag, Any]] = []
     tagged = _replace(value, found, path, MAX_DEPTH)
     if not found:

@@ -34,6 +34,7 @@ NAMES = (
     "schedules",
     "soak",
     "steps",
+    "typed",
     "unique",
     "webhooks",
     "workflows",

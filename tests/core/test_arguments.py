@@ -16,8 +16,11 @@ from django.utils.safestring import mark_safe
 from pydantic import BaseModel, Field, SecretStr
 
 from batchq import App, State
+from batchq.core.blobs import NO_BLOBS
 from batchq.core.envelope import parse_envelope
 from batchq.core.options import JobOptions
+from batchq.core.payload import MAX_DEPTH
+from batchq.core.tagged import pack_tagged
 from tests.support.handler_kinds import every_kind, register
 
 DAY = date(2030, 1, 31)
@@ -266,3 +269,34 @@ def test_unset_fields_survive_in_a_workflow_step():
         with app.workflow() as flow:
             step = flow.add(update, DAY, patch=Patch(name="x"))
         assert step.result() == ["name"]
+
+
+@pytest.mark.parametrize("wrap", [lambda inner: [inner], lambda inner: {"a": inner}], ids=["list", "dict"])
+def test_nesting_of_a_converted_value_is_limited(app, wrap):
+    work, seen = echo(app, tuple[date, Any])
+    nested = 1
+    for _ in range(MAX_DEPTH - 1):
+        nested = wrap(nested)
+    assert pack_tagged([nested], "value", NO_BLOBS)[1] is False
+    with pytest.raises(ValueError, match="nested deeper"):
+        work.enqueue((DAY, wrap(nested)))
+    assert seen == []
+
+
+def test_cycle_with_many_branches_is_refused(app):
+    cart = Cart([])
+    cart.orders += [cart] * 1000
+    with pytest.raises(ValueError, match="cyclic"):
+        echo(app, Cart)[0].enqueue(cart)
+
+
+def test_class_in_the_place_of_its_instance_is_refused(app):
+    with pytest.raises(TypeError, match=r"args\[0\]: type cannot be converted"):
+        echo(app, Cart)[0].enqueue(Cart)
+
+
+def test_one_unset_field_is_found_among_many_models():
+    sent = [Order(orderId=n, day=DAY, weight=1) for n in range(300)]
+    sent[170] = Order(orderId=170, day=DAY)
+    received, _ = round_trip(Cart, Cart(sent))
+    assert [n for n, one in enumerate(received.orders) if "weight" not in one.model_fields_set] == [170]
