@@ -14,7 +14,7 @@ from batchq import log
 from batchq.client.visits import Visits
 from batchq.core.chunks import chunked
 from batchq.core.registry import Registry
-from batchq.core.selection import Outline, Selection, is_exact_match
+from batchq.core.selection import Outline, Selection, is_exact_match, may_contain
 from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import ConfigError
@@ -129,7 +129,7 @@ class Scan:
             outlines = monitor.outlines_of(queue, state, chunk)
             matches = [one for one in outlines if selection.wants_outline(one, self._now_ms)]
             if selection.needs_job:
-                jobs = monitor.read(queue, [one.id for one in matches])
+                jobs = monitor.read(queue, [one.id for one in self._candidates(matches)])
                 wanted = {job.id for job in jobs if self._wants(job)}
                 matches = [one for one in matches if one.id in wanted]
             yield from matches
@@ -161,8 +161,19 @@ class Scan:
         if selection:
             outlines = [one for one in outlines if selection.wants_outline(one, now_ms)]
         if selection.needs_job:
-            return [one for one in self._decode(outlines) if one.job and self._wants(one.job)]
+            return [one for one in self._decode(self._candidates(outlines)) if one.job and self._wants(one.job)]
         return self._decode(outlines) if decode else list(map(Match, outlines))
+
+    def _candidates(self, outlines: list[Outline]) -> list[Outline]:
+        """Leave out the jobs whose stored text shows that the search cannot find them."""
+        if (text := self.selection.search) is None:
+            return outlines
+        rows, misses = self.store.monitor().rows, set[Outline]()
+        for queue in {one.queue for one in outlines}:
+            for chunk in chunked((one for one in outlines if one.queue == queue), lambda one: one.size):
+                stored = zip(chunk, rows(queue, [one.id for one in chunk]), strict=True)
+                misses.update(one for one, row in stored if not may_contain(one, row, text))
+        return [one for one in outlines if one not in misses]
 
     def _decode(self, outlines: Sequence[Outline]) -> list[Match]:
         """Read these jobs in full. Those that have changed state meanwhile are left out."""
