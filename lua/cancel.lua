@@ -25,7 +25,7 @@ local function request_compensation(id)
   if steps.length(id) == 0 or not steps.compensates(rows.read(id)) then return false end
   steps.append(id, ARGV[1])
   if delayed.due_ms(id) and steps.is_suspended(id) then
-    early.remove(id)
+    early.remove({id})
     early.push({id})
   end
   return true

@@ -14,25 +14,24 @@ early.check()
 check_types(K.passes, K.checkpoints, K.attempts)
 
 local is_restart = string.find(ARGV[1], '^{"kind":"restart"')
-local codes, moved = {}, {}
+local codes, moved, is_moved, journaled = {}, {}, {}, {}
 for n = 1, #ARGV - 1 do
   local id = ARGV[n + 1]
-  local permit = permits.read(id)
+  local permit, is_suspended = permits.read(id), steps.is_suspended(id)
   if not rows.exists(id) then
     codes[n] = 'unknown'
-  elseif delayed.is_blocked(id) then
-    codes[n] = 'parked'
-  elseif not delayed.due_ms(id) then
-    codes[n] = 'refused'
+  elseif is_moved[id] or not delayed.due_ms(id) then
+    codes[n] = delayed.is_blocked(id) and 'parked' or 'refused'
   elseif permit and permit.state == 'waiting' then
     codes[n] = 'parked'
-  elseif ARGV[1] == '' and steps.is_suspended(id) then
+  elseif ARGV[1] == '' and is_suspended then
     codes[n] = 'refused'
   else
-    early.remove(id)
-    if is_restart or steps.is_suspended(id) then steps.append(id, ARGV[1]) end
-    codes[n], moved[#moved + 1] = 'ok', id
+    if is_restart or is_suspended then journaled[#journaled + 1] = id end
+    codes[n], moved[#moved + 1], is_moved[id] = 'ok', id, true
   end
 end
+early.remove(moved)
+for _, id in ipairs(journaled) do steps.append(id, ARGV[1]) end
 early.push(moved)
 return replies.save(codes)

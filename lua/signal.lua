@@ -32,7 +32,7 @@ steps.mark(id, row)
 if key ~= '' then steps.set_signals(id, size + #entry, keys .. ' ' .. key) end
 local length = steps.append(id, entry)
 if is_awaited then
-  early.remove(id)
+  early.remove({id})
   early.push({id})
 end
 return replies.save({'ok', length, require('clock').ms})

@@ -9,18 +9,20 @@ function early.check()
   ready.check()
 end
 
--- Takes a job out of the delayed set. The caller passes it to `push`.
-function early.remove(id)
-  delayed.remove(id) -- allowed at maxmemory
+-- Takes jobs out of the delayed set. The caller passes them to `push`.
+function early.remove(ids)
+  if #ids == 0 then return end
+  delayed.remove_all(ids) -- allowed at maxmemory
   -- Lag counts from the later of the row's due time and the note's retry time, so neither may be in the future.
-  local found = notes.read({id})
-  if found[1].since > clock.ms then
-    found[1].since = clock.ms
-    notes.write({id}, found)
+  for i, note in ipairs(notes.read(ids)) do
+    if note.since > clock.ms then
+      note.since = clock.ms
+      notes.write({ids[i]}, {note})
+    end
+    local row = note.row or rows.read(ids[i])
+    local _, due_ms = record.times(row)
+    if due_ms and due_ms > clock.ms then rows.replace(ids[i], record.with_due_time(row, clock.ms), note) end
   end
-  local row = rows.read(id)
-  local _, due_ms = record.times(row)
-  if due_ms and due_ms > clock.ms then rows.replace(id, record.with_due_time(row, clock.ms)) end
 end
 
 function early.push(ids)

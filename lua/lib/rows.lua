@@ -15,12 +15,12 @@ function rows.read(id)
   return (notes.split(redis.call('HGET', K.rows, id) or ''))
 end
 
--- Keeps the job's note.
-function rows.replace(id, row)
-  local found = notes.read({id})
-  if found[1].was_inline then
-    found[1].row = row
-    notes.write({id}, found)
+-- Keeps the job's note. Pass it if it has been read already.
+function rows.replace(id, row, note)
+  note = note or notes.read({id})[1]
+  if note.was_inline then
+    note.row = row
+    notes.write({id}, {note})
   else
     redis.call('HSET', K.rows, id, row)
   end
