@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 ABSENT: Final = object()
 #: The form shows defaults in this spelling.
 _CONSTANTS = {"True": True, "False": False, "None": None}
+#: Python's parser takes these for JSON.
+_NOT_JSON = ("NaN", "Infinity", "-Infinity")
 #: What an empty field can stand for.
 _IF_EMPTY = {"absent": ABSENT, "none": None, "text": ""}
 _ONE_LINE = 80
@@ -41,6 +43,8 @@ class Field:
     allows_none: bool = False
     #: The JSON value of the job that the form starts from.
     stored: Any = field(default=ABSENT, repr=False)
+    #: Whether that value was sent as its annotated type, which a worker restores.
+    is_typed: bool = False
     converter: Converter | None = field(default=None, repr=False)
 
     @property
@@ -48,7 +52,8 @@ class Field:
         """The text that the field starts with."""
         if self.stored is ABSENT or (self.stored is None and self.reading != "json"):
             return ""
-        if type(self.stored) is str and self.reading != "json":
+        # Quotes show that a job has the text "12" where its handler expects a number.
+        if type(self.stored) is str and (self.reading == "text" or (self.reading == "cell" and self.is_typed)):
             return self.stored
         line = editable(self.stored, indent=None)
         return line if len(line) <= _ONE_LINE else editable(self.stored)
@@ -69,9 +74,10 @@ class Field:
         text = form.get(self.key, self.text)
         if not (text if self.reading == "text" else text.strip()):
             return self._read_empty(form.get(f"empty.{self.key}", next(iter(self.if_empty)))), False
-        # The field cannot show whether a cell was stored as text, so that is converted.
-        if text == self.text and not (self.reading == "cell" and type(self.stored) is str):
+        if text == self.text:
             return self.stored, True
+        if self.reading != "text" and self.allows_none and text.strip() in ("None", "null"):
+            return None, False
         plain = text if self.reading == "text" else self._parse(text.strip())
         return plain if self.converter is None else self.converter.read_entered(plain, self.label), False
 
@@ -83,11 +89,11 @@ class Field:
         return ABSENT
 
     def _parse(self, text: str) -> Any:
-        if text[0] in "[{" or (self.reading == "json" and text[0] == '"'):
+        if text[0] in '[{"':
             value = parse(text, self.label)
             json.loads(text, parse_float=self._check_digits)
             return value
-        if self.reading == "cell":
+        if self.reading == "cell" or text in _NOT_JSON:
             return text
         if text in _CONSTANTS:
             return _CONSTANTS[text]

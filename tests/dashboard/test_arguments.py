@@ -4,7 +4,8 @@ from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Literal
+from functools import wraps
+from typing import Annotated, Literal, TypedDict
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -23,6 +24,10 @@ class Plan(Enum):
 @dataclass
 class Line:
     price: Decimal
+
+
+class Event(TypedDict):
+    id: int
 
 
 class Customer(BaseModel):
@@ -48,6 +53,8 @@ def test_values_arrive_in_their_types(app, jobs, client, options):
         (Decimal, "19.90", Decimal("19.90")),
         (Decimal, "12345678901234567890.123456789", Decimal("12345678901234567890.123456789")),
         (date, " 2026-03-01", date(2026, 3, 1)),
+        (date, '"2026-03-01"', date(2026, 3, 1)),
+        (list[str] | None, "null", None),
         (bool, "false", False),
         (int, "1" * 30, int("1" * 30)),
         (float, "2", 2.0),
@@ -63,6 +70,7 @@ def test_values_arrive_in_their_types(app, jobs, client, options):
     ]
     if not options:
         cases += [(None, "007", "007"), (None, "False", False), (None, "[1.5]", [1.5])]
+        cases += [(None, "Infinity", "Infinity"), (Event, '{"id": 1, "more": 2}', {"id": 1, "more": 2})]
     for annotation, text, expected in cases:
         app.registry.clear()
         calls = add_take(app, annotation, **options)
@@ -174,3 +182,68 @@ def test_without_the_handler_a_job_is_edited_as_json_and_keeps_its_types(app, jo
     assert "must be a JSON list" in client.send_form(f"/job?id={ref.id}", args="1").text
     assert client.send_form(f"/job?id={ref.id}", args='["3.50"]').is_success
     assert (ref.get().args, ref.get().typed) == (["3.50"], (0,))
+
+
+def test_a_field_that_is_not_changed_keeps_a_value_that_does_not_fit_its_annotation(app, jobs, client):
+    calls = []
+
+    @app.job
+    def count(year: int, size: int, notify: bool):
+        calls.append((year, size, notify))
+        raise Dead("failed")
+
+    page = f"/job?id={count.enqueue('2026', 'all', 'false').id}"
+    jobs.run_pending()
+    assert client.form(page)[1]["arg.notify"] == '"false"'
+    assert client.send_form(page, notify="false").is_success
+    jobs.run_pending()
+    assert calls[1] == ("2026", "all", False)
+
+
+def with_session(function):
+    @wraps(function)
+    def call(*args, **kwargs):
+        return function("session", *args, **kwargs)
+
+    return call
+
+
+def test_positions_that_a_decorator_may_shift_are_edited_as_json(app, jobs, client):
+    calls = []
+
+    @app.job
+    @with_session
+    def ship(session, note: str, count: int = 1):
+        calls.append((note, count))
+        raise Dead("failed")
+
+    page = f"/job?id={ship.enqueue('fragile', 5).id}"
+    jobs.run_pending()
+    assert client.send_form(page, args='["fragile", 6]').is_success
+    jobs.run_pending()
+    assert calls == [("fragile", 5), ("fragile", 6)]
+
+
+def test_a_decorator_that_takes_another_type_needs_a_signature(app, jobs, client):
+    calls = []
+
+    def take(value: Line):
+        calls.append(value)
+
+    load = wraps(take)(lambda value: take(Line(Decimal(value))))
+    app.job(name="take")(load)
+    assert "signature=" in client.send_form(ENQUEUE, value="5").json()["errors"]["arg.value"]
+
+    def by_price(value: int): ...
+
+    app.registry.clear()
+    app.job(name="take", signature=by_price)(load)
+    assert client.send_form(ENQUEUE).json()["errors"] == {"arg.value": "value is required."}
+    client.send_form(ENQUEUE, value="5")
+    jobs.run_pending()
+    assert calls == [Line(Decimal(5))]
+
+
+def test_the_field_for_bytes_names_its_encoding(app, client):
+    add_take(app, bytes)
+    assert "value bytes, as Base64" in client.text(ENQUEUE)

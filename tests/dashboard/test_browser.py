@@ -151,10 +151,13 @@ def test_form_explains_wrong_values_and_sends_exact_ones_once(app, page):
         page.fill("[name='arg.due']", "2026-02-30")
         page.fill("[name='arg.note']", " two")
         page.keyboard.press("Shift+Enter")
-        page.keyboard.type("lines ")
+        page.keyboard.type("more")
         page.keyboard.press("Enter")
+        page.keyboard.type("lines ")
+        page.press("[name='arg.amount']", "Enter")
         page.locator(".argument:has([name='arg.due']:focus) .error", has_text="due:").wait_for()
         assert (page.input_value("[name='arg.amount']"), list(app.jobs())) == ("19.90", [])
+        assert page.text_content("#toast") == ""
 
         def lose_reply(route):
             route.fetch()
@@ -175,7 +178,7 @@ def test_form_explains_wrong_values_and_sends_exact_ones_once(app, page):
         page.get_by_text("Waits for a worker").wait_for()
         jobs.run_pending()
     assert [(str(amount), due, note) for amount, due, note in calls] == [
-        ("19.90", date(2026, 3, 1), " two\nlines "),
+        ("19.90", date(2026, 3, 1), " two\nmore\nlines "),
         ("19.90", date(2026, 3, 1), None),
     ]
 
