@@ -17,7 +17,6 @@ from batchq.core.envelope import parse_envelope
 from batchq.core.masking import mask_job
 from batchq.core.options import JobOptions
 from batchq.core.tagged import _is_standard
-from batchq.dashboard.forms import why_not_copyable
 from batchq.job import NewJob
 from batchq.spool.inbox_format import parse_file
 from tests.support.dependencies import require
@@ -334,7 +333,6 @@ def test_tools_show_summaries(app, harness, np):
     summary = ["<float64 (512, 512), 2 MiB>", "<bytes, 3 B>", "<nan>", LOOKALIKE]
     shown, [run] = mask_job(ref.get()), app.runs()
     assert [shown.args[0], shown.result, run.args[0], run.result] == [summary] * 4
-    assert "shortened" in why_not_copyable(shown, is_redacted=False)
 
 
 def test_only_old_files_that_nothing_refers_to_are_unused(app, jobs, folder):

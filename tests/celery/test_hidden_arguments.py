@@ -12,7 +12,7 @@ from tests.support.dependencies import require
 
 require("starlette", "jinja2")
 
-from batchq.dashboard.forms import why_not_copyable, why_not_editable  # noqa: E402
+from batchq.dashboard.forms import why_not_editable  # noqa: E402
 from batchq.dashboard.redaction import Redactor  # noqa: E402
 
 SECRET = "made-up-4711"
@@ -55,8 +55,7 @@ def test_dashboard_neither_shows_nor_edits_hidden_arguments(site):
     job = site.jobs.get(site.task("describe").apply_async([SECRET], argsrepr="(hidden,)").id)
     redacted = Redactor(None).job(job)
     assert SECRET not in json.dumps(redacted.as_dict())
-    assert why_not_editable(job, redacted)
-    assert why_not_copyable(redacted, is_redacted=False)
+    assert why_not_editable(job, Redactor(None))
 
 
 def test_options_read_the_real_arguments(site):

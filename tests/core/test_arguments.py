@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from django.utils.safestring import mark_safe
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field, RootModel, SecretStr
 
 from batchq import App, State
 from batchq.core.blobs import NO_BLOBS
@@ -300,3 +300,16 @@ def test_one_unset_field_is_found_among_many_models():
     sent[170] = Order(orderId=170, day=DAY)
     received, _ = round_trip(Cart, Cart(sent))
     assert [n for n, one in enumerate(received.orders) if "weight" not in one.model_fields_set] == [170]
+
+
+def test_model_with_a_field_named_keys_or_its_own_iterator_arrives():
+    class Keyring(BaseModel):
+        keys: list[str]
+        owner: str = ""
+
+    class Days(RootModel[list[date]]):
+        def __iter__(self):
+            return iter(self.root)
+
+    for sent in Keyring(keys=["a"]), Days([DAY]):
+        assert round_trip(type(sent), sent)[0] == sent
