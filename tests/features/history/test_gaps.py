@@ -16,10 +16,10 @@ def test_commands_mention_limits_only_if_runs_were_dropped(run, scene):
     worker, claim = scene.active("old")
     outcomes, at_ms = [Completed(claim)], scene.store.now_ms() - 8 * DAY_MS
     scene.store.acknowledge("default", worker, outcomes, runs=[chunk_of(outcomes, at_ms, "send")])
-    assert "history" not in run("runs", "--search", "4711").ended(0).err
+    assert "reaches back" not in run("runs", "--search", "4711").ended(0).err
     scene.store.monitor().trim_runs("default")
     assert NOTE in run("runs", "--search", "4711", "--since", "9d").ended(0).err
-    assert "history" not in run("runs", "--search", "4711", "--since", "2d").ended(0).err
+    assert "reaches back" not in run("runs", "--search", "4711", "--since", "2d").ended(0).err
     assert NOTE in run("show", "old").ended(1).err
     gap = json.loads(run("runs", "--gaps", "--json").ended(0).out)
     assert gap == {"queue": "default", "handler": "send", "kind": "completed", "until_ms": at_ms}

@@ -21,7 +21,7 @@ INSTALLED_APPS = ["batchq.django"]
 DATABASE_ROUTERS = [Router()]
 DATABASES = {name: {"ENGINE": "django.db.backends.sqlite3", "NAME": name} for name in ("default", "orders", "legacy")}
 DATABASES["default"] = %r
-BATCHQ = {"URL": "memory:", "OUTBOX": True}
+BATCHQ = {"TEST": {"URL": "memory:"}, "OUTBOX": True}
 """
 
 

@@ -148,19 +148,23 @@ class Limits(Part):
 
     def override(self, call, name, values, seconds=None):
         world = self.world
-        self._widest[name] = max(self._widest.get(name, 0), width(own_options(call) | values))
-        self._change(name, Override(call.queue, values, world.now_ms, world.now_ms + (seconds or inf) * 1000), seconds)
+        until_ms, merged = world.now_ms + (seconds or inf) * 1000, values
+        earlier = self._overrides.get(name)
+        if earlier and earlier.values and world.now_ms < earlier.until_ms:
+            until_ms, merged = until_ms if seconds else earlier.until_ms, earlier.values | values
+        self._widest[name] = max(self._widest.get(name, 0), width(own_options(call) | merged))
+        self._change(name, Override(call.queue, merged, world.now_ms, until_ms), values, seconds)
 
     def reset_limit(self):
         if self._overrides:
             name = self.rng.choice(sorted(self._overrides))
             self._change(name, Override(self._overrides[name].queue, {}, self.world.now_ms))
 
-    def _change(self, name, override, seconds=None):
+    def _change(self, name, override, given=None, seconds=None):
         world, queue = self.world, override.queue
         before = self._state(name, queue)
         if override.values:
-            world.operator.set_limit(name, queue=queue, for_s=seconds, **override.values)
+            world.operator.set_limit(name, queue=queue, for_s=seconds, **given)
         else:
             world.operator.reset_limit(name, queue=queue)
         self._overrides[name] = override

@@ -44,7 +44,7 @@ def test_merged_calls_fit_one_call_and_keep_their_order(size):
     def send(queue, chunk):
         all_wait.wait(DEADLINE_S)
         chunks.append(chunk)
-        return [job.id for job in chunk], [True] * len(chunk), False
+        return [(job.id, True, False) for job in chunk]
 
     async def main():
         bridge = Bridge(send, None)
