@@ -16,9 +16,9 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Protocol
 
-from batchq.core.durations import Duration
-from batchq.core.functions import check_sync
-from batchq.core.scalars import plain_scalar
+from batchq.core.util.durations import Duration
+from batchq.core.util.functions import check_sync
+from batchq.core.util.scalars import plain_scalar
 from batchq.errors import ConfigError, milliseconds
 
 #: Where doubling stops, unless a cap is given.

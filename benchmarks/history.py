@@ -14,7 +14,7 @@ from collections.abc import Callable
 import rig
 import work
 
-from batchq.core.history import ChunkName
+from batchq.core.reporting.history import ChunkName
 
 WORKERS = 2
 LIMIT_MIB = 8

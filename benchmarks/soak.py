@@ -29,7 +29,7 @@ import rig
 from soak_work import KEEP_S, QUEUES
 
 from batchq import App
-from batchq.core.schedule import ScheduleRecord, parse_record
+from batchq.core.formats.schedule import ScheduleRecord, parse_record
 from batchq.features.schedules.queries import pause_schedule
 
 SETTINGS = {

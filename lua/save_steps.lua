@@ -7,7 +7,7 @@
 local steps = require('steps')
 local id, token = ARGV[1], ARGV[2]
 
--- See batchq/core/steps.py.
+-- See batchq/core/formats/steps.py.
 local CANCEL = '{"kind":"signal","name":"","key":""}\n'
 
 if require('claims').verify({id}, {token})[1] ~= 'ok' then return {'stale'} end

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 from heapq import heapify, heappop, heappush
 
-from batchq.core.clock import Clock
+from batchq.core.util.clock import Clock
 from batchq.spool.disk import fs
 from batchq.spool.disk.folder import Folder, pause_after
 from batchq.spool.disk.layout import Layout

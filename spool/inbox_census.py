@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.spool.disk import fs
 from batchq.spool.disk.folder import Folder, pause_after
 from batchq.spool.disk.layout import Layout

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from batchq import App, Retry, backoff
 from batchq.backoff import DEFAULT, DEFAULT_CAP_MS, Called, Curve, as_backoff, exponential, fixed, full_jitter
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.errors import ConfigError
 
 SECONDS = st.one_of(st.integers(0, 10**7), st.floats(0, 1e7))

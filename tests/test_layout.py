@@ -52,18 +52,22 @@ def used_names(path):
 def test_signatures_and_annotations_are_read_in_few_places():
     """On Python 3.14, these raise NameError for a type that is imported only for type checkers."""
     readers = {
-        "inspect.signature": {"core/arity.py"},
+        "inspect.signature": {"core/values/arity.py"},
         "inspect.Signature.from_callable": set(),
         "inspect.getfullargspec": set(),
         "inspect.get_annotations": set(),
         "annotationlib.get_annotations": set(),
         # These report that error, or `names_mentioning` catches it. Others use `ArgumentTypes.annotation`.
-        "typing.get_type_hints": {"core/annotations.py", "core/arguments.py", "features/imports/annotations.py"},
+        "typing.get_type_hints": {
+            "core/values/annotations.py",
+            "core/values/arguments.py",
+            "features/imports/annotations.py",
+        },
     }
     found = {name: set() for name in readers}
     for path in (ROOT / "batchq").rglob("*.py"):
         if any(name.rpartition(".")[2] in path.read_text() for name in readers):
             for name in readers.keys() & used_names(path):
                 found[name].add(path.relative_to(ROOT / "batchq").as_posix())
-    assert "core/arity.py" in found["inspect.signature"]
+    assert "core/values/arity.py" in found["inspect.signature"]
     assert {(name, module) for name in readers for module in found[name] - readers[name]} == set()

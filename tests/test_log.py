@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from batchq import context, log
-from batchq.core.attempt import Prepared
-from batchq.core.registry import HandlerSpec
-from batchq.core.scratch import Scratch
+from batchq.core.handlers.registry import HandlerSpec
+from batchq.core.jobs.attempt import Prepared
+from batchq.core.reporting.scratch import Scratch
 from batchq.job import Claim
 from tests.support.logs import bare_root
 from tests.support.logs import restore_logging as restore_logging

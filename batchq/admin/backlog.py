@@ -7,11 +7,11 @@ from itertools import islice
 from typing import NamedTuple
 
 from batchq.client.scan import Match, Scan
-from batchq.core.chunks import chunked
-from batchq.core.selection import argument_of, possible_arguments
-from batchq.core.states import State
-from batchq.core.status import describe_status, may_have_statuses, status_of
-from batchq.core.store import Store
+from batchq.core.formats.states import State
+from batchq.core.reporting.selection import argument_of, possible_arguments
+from batchq.core.reporting.status import describe_status, may_have_statuses, status_of
+from batchq.core.storage.chunks import chunked
+from batchq.core.storage.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Job, QueueStats
 

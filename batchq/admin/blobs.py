@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import time
 
-from batchq.core.blobs import NAME
-from batchq.core.store import Store
+from batchq.core.formats.blobs import NAME
+from batchq.core.storage.store import Store
 from batchq.errors import ConfigError
 
 

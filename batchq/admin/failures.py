@@ -10,9 +10,9 @@ from typing import Any, Literal
 
 from batchq.client.changes import Action, apply, changed
 from batchq.client.scan import Scan
-from batchq.core.selection import Outline, Selection, host_of
-from batchq.core.states import State
-from batchq.core.store import MAX_JOBS, Store
+from batchq.core.formats.states import State
+from batchq.core.reporting.selection import Outline, Selection, host_of
+from batchq.core.storage.store import MAX_JOBS, Store
 from batchq.job import Job
 
 By = Literal["error", "job", "queue", "host"]

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from heapq import nsmallest
 from typing import Any, Literal, NamedTuple
 
-from batchq.core.monitor import Backlog, Monitor
-from batchq.core.selection import Outline
-from batchq.core.store import MAX_JOBS, Store
+from batchq.core.reporting.selection import Outline
+from batchq.core.storage.monitor import Backlog, Monitor
+from batchq.core.storage.store import MAX_JOBS, Store
 from batchq.job import Job, QueueStats
 
 Order = Literal["largest", "oldest"]

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Literal, NamedTuple
 
-from batchq.core.selection import is_exact_match
-from batchq.core.store import Store
+from batchq.core.reporting.selection import is_exact_match
+from batchq.core.storage.store import Store
 from batchq.features.schedules.queries import list_stored
 from batchq.features.workflows.queries import list_workflows, look_up_workflow
 from batchq.job import ID, Job

@@ -16,12 +16,12 @@ from batchq.admin.checks.problems import READ_INTERVAL_S, Step, list_problems, p
 from batchq.admin.failures import DeadJobs
 from batchq.admin.overview import QueueHealth
 from batchq.admin.stats import workers_of
-from batchq.core.checkpoint import parse_checkpoint
-from batchq.core.clock import SYSTEM
-from batchq.core.config import Settings, masked
-from batchq.core.finding import Finding
-from batchq.core.states import COUNTED, TOTALS, State
-from batchq.core.store import Store
+from batchq.core.formats.checkpoint import parse_checkpoint
+from batchq.core.formats.states import COUNTED, TOTALS, State
+from batchq.core.handlers.finding import Finding
+from batchq.core.settings.config import Settings, masked
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import SYSTEM
 from batchq.errors import BatchqError, QueueUnavailable, StoreCorrupt, StoreError, StoreVersion
 from batchq.features.outbox.queries import OutboxStatus
 from batchq.job import QueueStats

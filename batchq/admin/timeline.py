@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from batchq.core.masking import MASK, hidden_fields, mask_text
-from batchq.core.payload import is_tagged_result
-from batchq.core.states import State
-from batchq.core.steps import is_never
-from batchq.core.store import Store
-from batchq.core.text import plural
+from batchq.core.formats.payload import is_tagged_result
+from batchq.core.formats.states import State
+from batchq.core.formats.steps import is_never
+from batchq.core.reporting.masking import MASK, hidden_fields, mask_text
+from batchq.core.storage.store import Store
+from batchq.core.util.text import plural
 from batchq.features.steps.journal import SavedStep, Signal
 from batchq.features.steps.queries import SavedCall, StepsView
 from batchq.job import Job

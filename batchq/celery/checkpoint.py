@@ -13,7 +13,7 @@ from typing import Any
 from batchq.celery.messages import Record
 from batchq.celery.outcomes import Outcome
 from batchq.context import save_cursor_now, save_cursor_with_next
-from batchq.core.store import EnqueuedTotal
+from batchq.core.storage.store import EnqueuedTotal
 from batchq.job import Job
 from batchq.system.identity import records_starts
 

@@ -17,8 +17,8 @@ from batchq.celery.events import NO_SERVER, events_url
 from batchq.celery.inspection import Inspection, Pools, Reply, StoredTask, node_name
 from batchq.celery.revoked_results import mark_revoked
 from batchq.celery.sender import Sender
-from batchq.core.chunks import chunked
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.storage.chunks import chunked
 from batchq.errors import ConfigError
 from batchq.log import ModuleLogger
 from batchq.stores import removals

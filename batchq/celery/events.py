@@ -15,8 +15,8 @@ from kombu.exceptions import OperationalError
 from batchq.celery.lists import connection_to, lists_url
 from batchq.celery.revocations import Reader
 from batchq.celery.sender import Sender
-from batchq.core.clock import monotonic
-from batchq.core.forks import PerProcess
+from batchq.core.util.clock import monotonic
+from batchq.core.util.forks import PerProcess
 from batchq.errors import ConfigError
 from batchq.log import ModuleLogger
 

@@ -16,7 +16,7 @@ from kombu.utils import json as kombu_json
 
 from batchq.celery.messages import METADATA_KEY, Record, printable
 from batchq.context import current_metadata
-from batchq.core.masking import HIDDEN_KEY
+from batchq.core.reporting.masking import HIDDEN_KEY
 
 #: JSON turns tuples into lists and keys into strings, so these characters are not compared.
 _PUNCTUATION = str.maketrans("", "", "()[],'\"\\ ")

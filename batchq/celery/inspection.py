@@ -18,8 +18,8 @@ from batchq.celery import revocations
 from batchq.celery.checkpoint import TaskCheckpoint
 from batchq.celery.messages import METADATA_KEY, Record, envelope_of, handler_name, queue_name, record_of
 from batchq.celery.sender import Sender
-from batchq.core.chunks import chunked
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.storage.chunks import chunked
 from batchq.errors import ConfigError
 from batchq.job import ID, Job
 from batchq.system.identity import pid_on

@@ -19,7 +19,7 @@ from celery import Celery
 from kombu import Connection, Producer
 
 from batchq.celery.settings import FORWARD_OPTION, broker_urls
-from batchq.core.config import masked
+from batchq.core.settings.config import masked
 from batchq.errors import ConfigError
 from batchq.job import IdempotencyKey, random_name
 

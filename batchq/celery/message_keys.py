@@ -13,7 +13,7 @@ from celery.backends.base import Backend
 from celery.backends.redis import RedisBackend
 
 from batchq.celery.sender import Outgoing
-from batchq.core.forks import PerProcess
+from batchq.core.util.forks import PerProcess
 from batchq.job import IdempotencyKey, random_name
 
 #: How long the source of a chord's keys is kept if no worker deletes it.

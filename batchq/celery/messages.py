@@ -16,8 +16,8 @@ from typing import Any
 from kombu import Message
 from kombu.utils import json as kombu_json
 
-from batchq.core.json import orjson
-from batchq.core.payload import try_pack
+from batchq.core.formats.payload import try_pack
+from batchq.core.util.json import orjson
 
 #: The entry of a job's metadata that holds the message.
 METADATA_KEY = "celery"

@@ -9,7 +9,7 @@ from celery.backends.base import Backend
 from celery.backends.redis import RedisBackend, SentinelBackend
 from celery.exceptions import TaskRevokedError
 
-from batchq.core.chunks import chunked
+from batchq.core.storage.chunks import chunked
 
 _NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from batchq.cli import exits
 from batchq.cli.group import cli
-from batchq.core.actor import acting_as
+from batchq.core.reporting.actor import acting_as
 
 #: The variable that the script from `batchq completion` sets to request completions.
 COMPLETE = "_BATCHQ_COMPLETE"

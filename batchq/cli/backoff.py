@@ -14,7 +14,7 @@ from batchq.admin.herd import WINDOW_MS, RetryStep, curve, herd, histogram, peak
 from batchq.backoff import DEFAULT, Called, Curve
 from batchq.cli.output import Column, OutputTable, json_line, on_terminal, span, write
 from batchq.cli.params import load, span_ms, takes_json, whole, with_options
-from batchq.core import config
+from batchq.core.settings import config
 from batchq.errors import ConfigError
 
 #: Rows of a histogram.

@@ -13,7 +13,7 @@ from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_li
 from batchq.cli.status import takes_interval
 from batchq.client.diagnosis import Diagnosis, sample_queue
 from batchq.client.polling import OutageTolerance
-from batchq.core.batch import BatchStats
+from batchq.core.formats.batch import BatchStats
 
 
 @click.command("batches")

@@ -9,9 +9,9 @@ import click
 from batchq.admin.blobs import old_blobs, unused_blobs
 from batchq.cli.output import json_line, write
 from batchq.cli.params import confirm, open_app, span_ms, takes_json, takes_store, takes_yes
-from batchq.core.blobs import store_key
-from batchq.core.config import masked
-from batchq.core.text import plural
+from batchq.core.formats.blobs import store_key
+from batchq.core.settings.config import masked
+from batchq.core.util.text import plural
 from batchq.errors import ConfigError
 
 

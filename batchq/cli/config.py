@@ -6,7 +6,7 @@ import click
 
 from batchq.cli.output import Column, OutputTable, json_line
 from batchq.cli.params import open_app, takes_json
-from batchq.core.config import ALIASES, rules, standard_name, unknown
+from batchq.core.settings.config import ALIASES, rules, standard_name, unknown
 
 
 @click.command("config")

@@ -20,7 +20,7 @@ from batchq.cli.ingress import listen_at
 from batchq.cli.loading import add_cwd_to_path, describe
 from batchq.cli.outbox import attach_outbox
 from batchq.cli.params import open_app, takes_store, whole
-from batchq.core.config import environment, state_folder
+from batchq.core.settings.config import environment, state_folder
 from batchq.errors import ConfigError
 from batchq.system.listening import is_loopback
 

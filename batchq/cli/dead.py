@@ -9,8 +9,8 @@ from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
 from batchq.cli.output import Column, OutputTable, first_line, json_line, span
 from batchq.cli.params import open_app, takes_json, takes_limit, takes_store
-from batchq.core.masking import mask_text
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.reporting.masking import mask_text
 
 #: The columns after the counts, for each way of grouping.
 _COLUMNS = {

@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 from batchq.cli.exits import flush, say
 from batchq.cli.output import clean, json_line, when, write
-from batchq.core.run import HistoryGap
+from batchq.core.reporting.run import HistoryGap
 
 MAX_NOTED = 5
 

@@ -9,8 +9,8 @@ from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, span, write
 from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_queue, takes_store, whole
 from batchq.client.jobs import queues_of
-from batchq.core.store import MAX_JOBS
-from batchq.core.text import plural
+from batchq.core.storage.store import MAX_JOBS
+from batchq.core.util.text import plural
 
 
 @click.command("groups")

@@ -13,7 +13,7 @@ from batchq.cli.import_.report import check_output, write_tables
 from batchq.cli.import_.wait import wait
 from batchq.cli.output import Column, OutputTable, fields, json_line, span
 from batchq.cli.params import open_app, takes_json, takes_limit, takes_store
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.errors import StoreError
 from batchq.features.imports.reports.overview import describe, overview
 from batchq.features.imports.reports.queries import cancel_import, find_import, list_imports

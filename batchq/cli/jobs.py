@@ -20,10 +20,10 @@ from batchq.cli.params import STATES, open_app, single_option, takes_json, takes
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
 from batchq.client.waits import WaitReason, explain_waits
-from batchq.core.excerpts import excerpt
-from batchq.core.masking import hide_arguments, mask_job, mask_text
-from batchq.core.selection import Outline
-from batchq.core.status import describe_status
+from batchq.core.reporting.excerpts import excerpt
+from batchq.core.reporting.masking import hide_arguments, mask_job, mask_text
+from batchq.core.reporting.selection import Outline
+from batchq.core.reporting.status import describe_status
 from batchq.job import Job
 
 #: The number of rows that are printed at a time.

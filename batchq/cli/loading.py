@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from batchq.core.config import project_file
+from batchq.core.settings.config import project_file
 from batchq.errors import AppError, ConfigError, StoreError
 
 if TYPE_CHECKING:

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 from batchq.cli.exits import OutputFailed, raise_if_pipe_closed
 from batchq.cli.layout import GAP, Layout, lay_out
 from batchq.cli.layout import Column as Column
-from batchq.core.json import orjson
-from batchq.core.text import escape_controls, utf8
-from batchq.core.text import span as span
+from batchq.core.util.json import orjson
+from batchq.core.util.text import escape_controls, utf8
+from batchq.core.util.text import span as span
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -7,8 +7,8 @@ import re
 from rich.cells import cell_len, chop_cells
 
 from batchq.cli.output import clean
-from batchq.core.finding import Finding
-from batchq.core.text import plural
+from batchq.core.handlers.finding import Finding
+from batchq.core.util.text import plural
 
 #: A command stays on one line if it fits, so that it can be copied.
 _WORD = re.compile(r"(?:`[^`]*`|\S)+")

@@ -11,7 +11,7 @@ import click
 from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, clean, json_line, span, write
 from batchq.cli.params import open_app, takes_json, takes_limit, takes_queue, takes_store
-from batchq.core.store import Store
+from batchq.core.storage.store import Store
 from batchq.features.schedules.queries import (
     ScheduleInfo,
     UnknownSchedule,

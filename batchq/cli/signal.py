@@ -8,7 +8,7 @@ from batchq.cli.enqueue import read_json
 from batchq.cli.exits import flush, say
 from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import open_app, takes_json, takes_queue, takes_store
-from batchq.core.steps import MAX_SIGNAL_BYTES
+from batchq.core.formats.steps import MAX_SIGNAL_BYTES
 from batchq.errors import SignalRefused
 from batchq.features.steps.queries import has_timed_out, renamed_wait_hint, saved_steps
 from batchq.job import Job

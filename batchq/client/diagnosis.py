@@ -9,12 +9,12 @@ from typing import NamedTuple
 from batchq import log
 from batchq.client.producer import Producer
 from batchq.client.waits import WaitReason, explain_waits, served_queues
-from batchq.core.config import masked
-from batchq.core.masking import mask_text
-from batchq.core.selection import Outline
-from batchq.core.states import State
-from batchq.core.store import MAX_JOBS, Store
-from batchq.core.text import abridge, escape_controls
+from batchq.core.formats.states import State
+from batchq.core.reporting.masking import mask_text
+from batchq.core.reporting.selection import Outline
+from batchq.core.settings.config import masked
+from batchq.core.storage.store import MAX_JOBS, Store
+from batchq.core.util.text import abridge, escape_controls
 from batchq.errors import BatchqError
 from batchq.host import POOL_PLACE
 from batchq.job import Job

@@ -6,9 +6,9 @@ from typing import Any, Self
 
 from batchq import context
 from batchq.client.producer import Producer
-from batchq.core.masking import mask_job, mask_named, mask_text
-from batchq.core.selection import Outline
-from batchq.core.text import abridge, escape_controls
+from batchq.core.reporting.masking import mask_job, mask_named, mask_text
+from batchq.core.reporting.selection import Outline
+from batchq.core.util.text import abridge, escape_controls
 from batchq.errors import BatchqError
 from batchq.job import Job
 

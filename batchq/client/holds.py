@@ -15,14 +15,14 @@ from itertools import compress, groupby
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from batchq import log
-from batchq.core.chunks import chunked
-from batchq.core.clock import monotonic
+from batchq.core.storage.chunks import chunked
+from batchq.core.util.clock import monotonic
 from batchq.errors import StoreError
 
 if TYPE_CHECKING:
     from batchq.client.producer import Producer, SendResult
-    from batchq.core.envelope import When
-    from batchq.core.options import JobOptions
+    from batchq.core.handlers.options import JobOptions
+    from batchq.core.jobs.envelope import When
     from batchq.job import NewJob
 
 T = TypeVar("T")

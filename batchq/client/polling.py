@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from batchq.client.diagnosis import Diagnosis
 from batchq.client.producer import Producer
-from batchq.core.clock import Clock
-from batchq.core.durations import Duration
+from batchq.core.util.clock import Clock
+from batchq.core.util.durations import Duration
 from batchq.errors import StoreDenied, StoreUnavailable, milliseconds
 
 R = TypeVar("R")

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from batchq import log
 from batchq.client.visits import Visits
-from batchq.core.chunks import chunked
-from batchq.core.registry import Registry
-from batchq.core.selection import Outline, Selection, is_exact_match, may_contain
-from batchq.core.states import State
-from batchq.core.store import MAX_JOBS, Store
+from batchq.core.formats.states import State
+from batchq.core.handlers.registry import Registry
+from batchq.core.reporting.selection import Outline, Selection, is_exact_match, may_contain
+from batchq.core.storage.chunks import chunked
+from batchq.core.storage.store import MAX_JOBS, Store
 from batchq.errors import ConfigError
 from batchq.job import Job
 

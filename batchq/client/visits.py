@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 
-from batchq.core.selection import Outline
-from batchq.core.states import State
-from batchq.core.store import Store
+from batchq.core.formats.states import State
+from batchq.core.reporting.selection import Outline
+from batchq.core.storage.store import Store
 
 
 def newer_times(began_ms: int, now_ms: int) -> range:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 
 #: A result is kept for this many times the duration of its query, within these bounds.
 COST_FACTOR, MIN_AGE_S, MAX_AGE_S = 100, 1.0, 120.0

@@ -6,11 +6,11 @@ from datetime import timedelta
 from typing import Any, Literal
 
 from batchq.client.refs import JobRef
-from batchq.core.masking import digest
-from batchq.core.registry import DEFAULT_QUEUE
-from batchq.core.states import ResultCode, State
-from batchq.core.status import is_editable
-from batchq.core.steps import requeue_entry
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.formats.steps import requeue_entry
+from batchq.core.handlers.registry import DEFAULT_QUEUE
+from batchq.core.reporting.masking import digest
+from batchq.core.reporting.status import is_editable
 from batchq.dashboard import run_again
 from batchq.dashboard.context import Context
 from batchq.dashboard.forms import ArgumentForm, explaining, split, why_not_editable

@@ -11,7 +11,7 @@ from hashlib import sha256
 
 from batchq.client import changes
 from batchq.client.scan import Scan
-from batchq.core.json import orjson
+from batchq.core.util.json import orjson
 from batchq.errors import StoreError
 
 #: The most ids that are kept for one question.

@@ -12,7 +12,7 @@ from django.urls import re_path
 from django.views.decorators.csrf import csrf_exempt
 from starlette.exceptions import HTTPException
 
-from batchq.core.functions import awaited
+from batchq.core.util.functions import awaited
 from batchq.dashboard import security
 from batchq.dashboard.web import MAX_BODY, Dashboard, add_slash, refusal
 

@@ -10,12 +10,12 @@ from decimal import Decimal
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from batchq.core.payload import parse
-from batchq.core.type_check import members_of
+from batchq.core.checks.type_check import members_of
+from batchq.core.formats.payload import parse
 from batchq.dashboard.rendering import clean, editable
 
 if TYPE_CHECKING:
-    from batchq.core.conversion import Converter
+    from batchq.core.values.conversion import Converter
 
 #: In the place of a value that the call does not have.
 ABSENT: Final = object()

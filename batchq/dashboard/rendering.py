@@ -15,13 +15,13 @@ from zlib import crc32
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from batchq.core.gates import describe_failures
-from batchq.core.hints import SHORTENED_RUNS
-from batchq.core.json import orjson
-from batchq.core.masking import MAX_PASSWORD, mask_passwords
-from batchq.core.run import Run
-from batchq.core.status import STATUSES, describe_status, is_celery_task, status_of
-from batchq.core.text import escape_controls, plural, span, utf8
+from batchq.core.reporting.masking import MAX_PASSWORD, mask_passwords
+from batchq.core.reporting.run import Run
+from batchq.core.reporting.status import STATUSES, describe_status, is_celery_task, status_of
+from batchq.core.storage.gates import describe_failures
+from batchq.core.util.hints import SHORTENED_RUNS
+from batchq.core.util.json import orjson
+from batchq.core.util.text import escape_controls, plural, span, utf8
 from batchq.dashboard.charts import line_chart
 from batchq.features.history.handlers import is_beyond_buckets
 from batchq.host import POOL_PLACE

@@ -13,7 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse
 
-from batchq.core.masking import digest
+from batchq.core.reporting.masking import digest
 from batchq.errors import ConfigError
 from batchq.system.listening import address_of, is_direct
 

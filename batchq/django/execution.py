@@ -9,9 +9,9 @@ from dataclasses import fields, replace
 from typing import Any
 
 from batchq.context import CurrentJob, current_job
-from batchq.core.clock import SYSTEM
-from batchq.core.payload import pack
-from batchq.core.states import State
+from batchq.core.formats.payload import pack
+from batchq.core.formats.states import State
+from batchq.core.util.clock import SYSTEM
 from batchq.django import app, metadata
 from batchq.django.results import task_result
 from batchq.django.tasks_api import base, normalize_json, signals

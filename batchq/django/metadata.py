@@ -8,8 +8,8 @@ from contextvars import ContextVar
 from datetime import datetime
 from typing import Any
 
-from batchq.core.clock import SYSTEM
-from batchq.core.middleware import Middleware, OutgoingJob
+from batchq.core.jobs.middleware import Middleware, OutgoingJob
+from batchq.core.util.clock import SYSTEM
 from batchq.job import Job
 
 KEY = "django_task"

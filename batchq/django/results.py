@@ -13,7 +13,7 @@ from typing import Any
 from django.conf import settings
 
 from batchq import errors
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.django import metadata
 from batchq.django.tasks_api import base
 from batchq.job import Job

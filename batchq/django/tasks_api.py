@@ -8,7 +8,7 @@ from typing import Any
 import django
 from django.conf import settings
 
-from batchq.core.scalars import without_numpy
+from batchq.core.util.scalars import without_numpy
 
 _is_backport = django.VERSION < (6,) or any(name.split(".")[0] == "django_tasks" for name in settings.INSTALLED_APPS)
 _package = "django_tasks" if _is_backport else "django.tasks"

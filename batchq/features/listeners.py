@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.schedule import scheduled_run
-from batchq.core.states import ResultCode
-from batchq.core.store import Store
+from batchq.core.formats.schedule import scheduled_run
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import Store
 from batchq.features.schedules.outcomes import record_attempt, record_expired
 from batchq.job import Claim, Outcome
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from batchq.context import StepRunner
-    from batchq.core.attempt import Prepared
+    from batchq.core.jobs.attempt import Prepared
     from batchq.features.steps.saving import Worker
 
 

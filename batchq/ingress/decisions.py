@@ -11,8 +11,8 @@ from starlette.datastructures import QueryParams
 from starlette.requests import Request as HttpRequest
 from starlette.responses import Response
 
-from batchq.core.clock import SYSTEM
-from batchq.core.json import orjson
+from batchq.core.util.clock import SYSTEM
+from batchq.core.util.json import orjson
 from batchq.ingress.refusals import Refused
 from batchq.ingress.request import Accept, Request
 from batchq.ingress.signatures import PROVIDERS, BadSignature, json_field

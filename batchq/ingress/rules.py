@@ -8,10 +8,10 @@ from fnmatch import fnmatchcase, translate
 from typing import Any
 
 from batchq import log
-from batchq.core.json import orjson
-from batchq.core.options import options_in
-from batchq.core.policy import check_label
-from batchq.core.registry import check_name
+from batchq.core.handlers.options import options_in
+from batchq.core.handlers.policy import check_label
+from batchq.core.handlers.registry import check_name
+from batchq.core.util.json import orjson
 from batchq.errors import ConfigError
 from batchq.ingress.sources import Source
 from batchq.job import check_queue

@@ -12,8 +12,8 @@ import hmac
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from batchq.core.json import orjson
-from batchq.core.signatures import standard_content, standard_key
+from batchq.core.util.json import orjson
+from batchq.core.util.signatures import standard_content, standard_key
 from batchq.errors import BatchqError
 
 #: A signed timestamp must be this close to the current time, which limits replays.

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from batchq.core.forks import PerProcess
+from batchq.core.util.forks import PerProcess
 from batchq.integrations import django
 
 T = TypeVar("T")

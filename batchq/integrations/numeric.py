@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any
 
-from batchq.core.cpus import cpus
+from batchq.core.util.cpus import cpus
 
 # OpenBLAS, MKL and BLIS fall back to the OpenMP variable, so their own variables still take precedence.
 _OPENMP, _ACCELERATE = "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"

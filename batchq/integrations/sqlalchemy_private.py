@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from batchq.core.arity import signature_of
+from batchq.core.values.arity import signature_of
 from batchq.errors import ConfigError
 
 if TYPE_CHECKING:

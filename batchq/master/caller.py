@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.master.lifecycle import FAILED, Lifecycle
-from batchq.master.tasks import Access, Task
+from batchq.master.tasks.base import Access, Task
 from batchq.system.identity import boot_id
 
 #: From the master: a worker is up. Any text that it sends is the reason why it stops.

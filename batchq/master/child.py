@@ -13,8 +13,8 @@ from typing import Any
 
 import psutil
 
-from batchq.core.clock import monotonic, monotonic_ns
-from batchq.core.dedicated import MAIN
+from batchq.core.settings.dedicated import MAIN
+from batchq.core.util.clock import monotonic, monotonic_ns
 from batchq.integrations import multiprocessing
 from batchq.integrations.numeric import numba_uses_gnu_openmp
 from batchq.stores.recovery import Death

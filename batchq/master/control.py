@@ -23,10 +23,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from batchq import log
-from batchq.core.clock import monotonic
-from batchq.core.json import orjson
+from batchq.core.util.clock import monotonic
+from batchq.core.util.json import orjson
 from batchq.errors import BatchqError
-from batchq.master.tasks import SLICE_S, Task
+from batchq.master.tasks.base import SLICE_S, Task
 
 MAX_BYTES = 4096
 #: The oldest client is disconnected if more connect.

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq import log
 from batchq._version import __version__
-from batchq.core.store import Store
+from batchq.core.storage.store import Store
 from batchq.errors import StoreError
 from batchq.features.metrics import CONTENT_TYPE, read_metrics, render, require_prometheus
 from batchq.master.control import CLIENT_S, ControlClient, LoopServer
 from batchq.master.shared_metrics import SharedMetrics
-from batchq.master.tasks import LOG_AGAIN_S, Task
+from batchq.master.tasks.base import LOG_AGAIN_S, Task
 from batchq.stores.lists import SharedLists
 from batchq.system.listening import listen
 from batchq.system.meters import BOUNDS_S, ENDS, Counts, Histogram, Meters

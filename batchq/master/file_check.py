@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from batchq.core.clock import monotonic
-from batchq.master.tasks import SLICE_S
+from batchq.core.util.clock import monotonic
+from batchq.master.tasks.base import SLICE_S
 
 
 @dataclass

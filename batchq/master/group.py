@@ -6,8 +6,8 @@ import signal
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from batchq.core.clock import monotonic
-from batchq.core.config import Settings
+from batchq.core.settings.config import Settings
+from batchq.core.util.clock import monotonic
 from batchq.master.child import Child
 from batchq.stores.recovery import Death
 from batchq.system import scoreboard

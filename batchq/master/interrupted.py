@@ -3,7 +3,7 @@
 The master's report cannot hold that number, because all tools take a report to mean that its pool is running.
 """
 
-from batchq.core.store import Store
+from batchq.core.storage.store import Store
 
 _TTL_MS = 60_000
 

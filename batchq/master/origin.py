@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import psutil
 
-from batchq.core import config
+from batchq.core.settings import config
 
 _LAUNCHER = "LAUNCHER"
 #: On macOS, Python itself removes this variable.

@@ -28,9 +28,9 @@ from typing import NamedTuple
 import psutil
 
 from batchq import log
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.errors import ConfigError
-from batchq.master.tasks import Task
+from batchq.master.tasks.base import Task
 from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import HandlerCall, Owner, Scoreboard
 

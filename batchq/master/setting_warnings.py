@@ -6,10 +6,10 @@ from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 
 from batchq import log
-from batchq.core.config import Settings
-from batchq.core.setting_types import DedicatedQueue
-from batchq.core.store import Store
-from batchq.core.text import near
+from batchq.core.settings.config import Settings
+from batchq.core.settings.setting_types import DedicatedQueue
+from batchq.core.storage.store import Store
+from batchq.core.util.text import near
 from batchq.errors import StoreError
 from batchq.stores.destination import other_store
 from batchq.stores.factory import open_store

@@ -13,9 +13,9 @@ from math import ceil
 from typing import TYPE_CHECKING, NamedTuple
 
 from batchq._version import __version__
-from batchq.core.clock import monotonic
-from batchq.core.json import orjson
-from batchq.core.store import Store
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import monotonic
+from batchq.core.util.json import orjson
 from batchq.errors import StoreError
 from batchq.features.metrics import read_metrics
 from batchq.stores.lists import SharedLists

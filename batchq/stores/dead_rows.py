@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from batchq.core.durations import DAY
-from batchq.core.states import State
-from batchq.core.store import NotConfirmed, Store
+from batchq.core.formats.states import State
+from batchq.core.storage.store import NotConfirmed, Store
+from batchq.core.util.durations import DAY
 from batchq.errors import StoreFull
 
 #: As long as the digests of an import's rows are kept.

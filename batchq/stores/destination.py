@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 
-from batchq.core.config import Settings, masked
-from batchq.core.mistakes import Mistake
+from batchq.core.handlers.mistakes import Mistake
+from batchq.core.settings.config import Settings, masked
 from batchq.errors import BatchqError
 from batchq.stores.factory import open_store
 

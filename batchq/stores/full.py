@@ -6,9 +6,9 @@ from contextlib import suppress
 from math import inf
 from weakref import WeakKeyDictionary
 
-from batchq.core.clock import monotonic
-from batchq.core.store import Store
-from batchq.core.text import plural
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import monotonic
+from batchq.core.util.text import plural
 from batchq.errors import StoreError, StoreFull
 
 #: A full store may refuse many calls a second, so a count is reused for this long, and covers this many queues.

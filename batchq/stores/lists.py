@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
-from batchq.core.schedule import DIRECTORY
-from batchq.core.store import Store
+from batchq.core.formats.schedule import DIRECTORY
+from batchq.core.storage.store import Store
 from batchq.errors import QueueUnavailable
 
 T = TypeVar("T")

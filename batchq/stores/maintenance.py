@@ -7,9 +7,9 @@ from math import inf
 from typing import NamedTuple
 
 from batchq import log
-from batchq.core.chunks import chunked
-from batchq.core.states import ResultCode, State
-from batchq.core.store import MAX_JOBS, PROMOTE_LIMIT, Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.chunks import chunked
+from batchq.core.storage.store import MAX_JOBS, PROMOTE_LIMIT, Store
 from batchq.features import listeners
 from batchq.stores import dead_rows, removals
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from batchq.core.clock import SYSTEM, Clock
-from batchq.core.forks import Stage, on_fork
-from batchq.core.store import RetentionPeriods, StoreInfo, Traits
+from batchq.core.storage.store import RetentionPeriods, StoreInfo, Traits
+from batchq.core.util.clock import SYSTEM, Clock
+from batchq.core.util.forks import Stage, on_fork
 from batchq.errors import StoreError
 from batchq.job import Claims
 from batchq.spool.engine.database import Flush, Notification, Row, Transaction

@@ -12,16 +12,16 @@ from contextlib import suppress
 from typing import Any
 
 from batchq import context
-from batchq.core import history
-from batchq.core.actor import current_actor
-from batchq.core.attempt import Prepared
-from batchq.core.chunks import chunked
-from batchq.core.excerpts import shorten_text
-from batchq.core.history import Removal
-from batchq.core.selection import Outline
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
-from batchq.core.text import utf8
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.jobs.attempt import Prepared
+from batchq.core.reporting import history
+from batchq.core.reporting.actor import current_actor
+from batchq.core.reporting.excerpts import shorten_text
+from batchq.core.reporting.history import Removal
+from batchq.core.reporting.selection import Outline
+from batchq.core.storage.chunks import chunked
+from batchq.core.storage.store import Store
+from batchq.core.util.text import utf8
 from batchq.errors import InternalError, StoreCorrupt, StoreError
 from batchq.job import Job
 

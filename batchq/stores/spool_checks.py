@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from batchq.core.config import Settings
-from batchq.core.mistakes import Mistake
+from batchq.core.handlers.mistakes import Mistake
+from batchq.core.settings.config import Settings
 from batchq.errors import ConfigError, StoreError
 
 #: The file systems of a container's writable layer.

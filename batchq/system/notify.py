@@ -9,8 +9,8 @@ import contextlib
 import socket
 from typing import NamedTuple
 
-from batchq.core import config
-from batchq.core.clock import SYSTEM, monotonic_ns
+from batchq.core.settings import config
+from batchq.core.util.clock import SYSTEM, monotonic_ns
 
 
 class Manager(NamedTuple):

@@ -8,8 +8,8 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Any
 
-from batchq.core.clock import monotonic
-from batchq.core.forks import PerProcess
+from batchq.core.util.clock import monotonic
+from batchq.core.util.forks import PerProcess
 
 #: If a look-up takes at least SLOW_S, and a caller of `resolve` has given up on it, its answer serves the next callers
 #: for KEEP_S. No other answer is kept, because a name that has moved would lead to the old server.

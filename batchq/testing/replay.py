@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple, cast
 
-from batchq.core.attempt import Prepared
-from batchq.core.checkpoint import pack_checkpoint
-from batchq.core.json import orjson
-from batchq.core.record import NAMES_FIELD, as_durable, as_step
-from batchq.core.states import ResultCode
-from batchq.core.steps import Appended, JournalPart, NewSteps, stamp_entry
-from batchq.core.store import Store
+from batchq.core.formats.checkpoint import pack_checkpoint
+from batchq.core.formats.record import NAMES_FIELD, as_durable, as_step
+from batchq.core.formats.states import ResultCode
+from batchq.core.formats.steps import Appended, JournalPart, NewSteps, stamp_entry
+from batchq.core.jobs.attempt import Prepared
+from batchq.core.storage.store import Store
+from batchq.core.util.json import orjson
 from batchq.errors import StepsMismatch, Yielded
 from batchq.features.steps.calls import StepCall
 from batchq.features.steps.children import ChildCall

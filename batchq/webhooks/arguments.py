@@ -8,9 +8,9 @@ from inspect import Parameter
 from typing import Any
 from uuid import UUID
 
-from batchq.core.arguments import TAGGED_START, ArgumentTypes
-from batchq.core.payload import MAX_DEPTH, pack_arguments, plain_message
-from batchq.core.scalars import plain_value
+from batchq.core.formats.payload import MAX_DEPTH, pack_arguments, plain_message
+from batchq.core.util.scalars import plain_value
+from batchq.core.values.arguments import TAGGED_START, ArgumentTypes
 
 
 class DeliveryTypes(ArgumentTypes):

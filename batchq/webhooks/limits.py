@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from batchq.backoff import Called, Curve
-from batchq.core.limits import MAX_GIVE_UP_S, Breaker, Limit
+from batchq.core.handlers.limits import MAX_GIVE_UP_S, Breaker, Limit
 from batchq.errors import BatchqError
 from batchq.webhooks.guard import host_of
 

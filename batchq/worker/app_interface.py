@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from batchq.client.producer import Producer
-from batchq.core.config import Settings
-from batchq.core.registry import Registry
+from batchq.core.handlers.registry import Registry
+from batchq.core.settings.config import Settings
 from batchq.job import Job
 
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 
 from batchq import context
-from batchq.core.attempt import Prepared, is_exclusive
-from batchq.core.registry import Registry
+from batchq.core.handlers.registry import Registry
+from batchq.core.jobs.attempt import Prepared, is_exclusive
 from batchq.errors import JobCancelled, JobTimeout
 from batchq.job import Completed, Outcome
 from batchq.system import scoreboard

@@ -7,8 +7,8 @@ from contextvars import copy_context
 from dataclasses import dataclass
 
 from batchq import context
-from batchq.core.attempt import Prepared
-from batchq.core.blobs import BlobError
+from batchq.core.formats.blobs import BlobError
+from batchq.core.jobs.attempt import Prepared
 from batchq.job import Completed, Outcome, Released
 from batchq.worker.arguments import Arguments, UnfitArguments
 from batchq.worker.batched import BatchCall

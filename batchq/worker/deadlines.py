@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from batchq.core.attempt import Prepared
-from batchq.core.clock import Clock
-from batchq.core.record import any_deadline
-from batchq.core.store import Store
+from batchq.core.formats.record import any_deadline
+from batchq.core.jobs.attempt import Prepared
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import Clock
 from batchq.errors import StoreError
 from batchq.job import Claim
 

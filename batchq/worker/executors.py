@@ -12,8 +12,8 @@ from concurrent.futures import Executor, Future
 from contextvars import ContextVar
 from typing import Any
 
-from batchq.core.attempt import Prepared, is_exclusive
-from batchq.core.registry import Registry
+from batchq.core.handlers.registry import Registry
+from batchq.core.jobs.attempt import Prepared, is_exclusive
 
 _Calls = set[Future[Any]]
 #: The job that the current task belongs to, and its unfinished executor calls.

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING
 
-from batchq.core.clock import monotonic
-from batchq.core.config import Settings
-from batchq.core.registry import Registry
+from batchq.core.handlers.registry import Registry
+from batchq.core.settings.config import Settings
+from batchq.core.util.clock import monotonic
 
 if TYPE_CHECKING:
     import asyncio

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.job import Outcome
 from batchq.system.subprocesses import Subprocess
 

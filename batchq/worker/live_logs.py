@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
-from batchq.core.attempt import Prepared
-from batchq.core.clock import monotonic_ns
+from batchq.core.jobs.attempt import Prepared
+from batchq.core.util.clock import monotonic_ns
 from batchq.worker.checkpoints import AttemptTracker, Checkpoints
 
 #: How long a job runs before its lines are saved, and the shortest interval between two rounds of saving.

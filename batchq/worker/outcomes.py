@@ -7,19 +7,19 @@ from typing import Any
 
 from batchq import context, log
 from batchq.backoff import DEFAULT, requested_ms
-from batchq.core import hints
-from batchq.core.attempt import Prepared
-from batchq.core.blobs import BlobError
-from batchq.core.clock import SYSTEM, Clock
-from batchq.core.config import Settings, scrub
-from batchq.core.excerpts import excerpt
-from batchq.core.json import orjson
-from batchq.core.limits import judge_failure
-from batchq.core.policy import Expired, expired_error
-from batchq.core.record import MAX_INTEGER, as_durable
-from batchq.core.registry import Registry
-from batchq.core.schedule import holds_up_next_run
-from batchq.core.workflows import FAN_OUT, is_result_unused
+from batchq.core.formats.blobs import BlobError
+from batchq.core.formats.record import MAX_INTEGER, as_durable
+from batchq.core.formats.schedule import holds_up_next_run
+from batchq.core.formats.workflows import FAN_OUT, is_result_unused
+from batchq.core.handlers.limits import judge_failure
+from batchq.core.handlers.policy import Expired, expired_error
+from batchq.core.handlers.registry import Registry
+from batchq.core.jobs.attempt import Prepared
+from batchq.core.reporting.excerpts import excerpt
+from batchq.core.settings.config import Settings, scrub
+from batchq.core.util import hints
+from batchq.core.util.clock import SYSTEM, Clock
+from batchq.core.util.json import orjson
 from batchq.errors import (
     BadResult,
     Continued,

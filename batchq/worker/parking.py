@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from batchq.core.json import orjson
+from batchq.core.util.json import orjson
 
 #: A job is parked at least this many times, however short `unknown_grace` is.
 PARKS = 5

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from batchq import log
-from batchq.core.history import Chunk
-from batchq.core.states import ResultCode
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode
+from batchq.core.reporting.history import Chunk
+from batchq.core.storage.store import Store
 from batchq.features import listeners
 from batchq.job import Buried, Claim, Completed, Outcome, Released, Retried, Snoozed
 from batchq.stores import removals

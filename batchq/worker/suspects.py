@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from batchq.core.middleware import Invocation, Middleware
+from batchq.core.jobs.middleware import Invocation, Middleware
 from batchq.errors import Snooze
 from batchq.job import Claim
 from batchq.stores.recovery import SUSPECT_LOSSES

@@ -1,5 +1,5 @@
 -- The ids that callers have chosen. An id's score in `given` also holds a code for its job's handler, as
--- batchq/core/dropped.py defines it. It is NOT_ENDED minus the code while the job is stored, and then the time of the
+-- batchq/core/jobs/dropped.py defines it. It is NOT_ENDED minus the code while the job is stored, and then the time of the
 -- job's removal minus code / CODES. The code 0 stands for an unknown handler.
 local given = {}
 

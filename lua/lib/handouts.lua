@@ -8,7 +8,7 @@ local clock = require('clock')
 local handouts = {}
 
 local PERIOD_MS = 450
--- batchq/core/workflows.py has the same number.
+-- batchq/core/formats/workflows.py has the same number.
 local LEFT_MS = 2 * PERIOD_MS
 
 local function read()

@@ -1,4 +1,4 @@
--- Limits that replace those in the code. batchq/core/overrides.py describes them.
+-- Limits that replace those in the code. batchq/core/storage/overrides.py describes them.
 --
 --   overrides      name -> <limit> <rate> <period> <until> <code's limit> <rate> <period>, and then one tag per line
 --   override_ends  name -> when the override ends, if it does

@@ -1,4 +1,4 @@
--- The stored text of a job, called its row. batchq/core/record.py is the counterpart in Python.
+-- The stored text of a job, called its row. batchq/core/formats/record.py is the counterpart in Python.
 --
 --   {"t":<enqueued>,"at":<due>,"policy":{...},"job":"<handler>!expires",...}
 --

@@ -1,4 +1,4 @@
--- The history of attempts. batchq/core/history.py describes its chunks, their names and their streams.
+-- The history of attempts. batchq/core/reporting/history.py describes its chunks, their names and their streams.
 --
 --   runs       hash        name -> chunk
 --   run_names  sorted set  the names, all with score 0, so that each stream's are adjacent and ordered by time

@@ -1,4 +1,4 @@
--- The journals of jobs with durable steps. batchq/core/steps.py describes the entries. They are kept in `checkpoints`,
+-- The journals of jobs with durable steps. batchq/core/formats/steps.py describes the entries. They are kept in `checkpoints`,
 -- so that other jobs need no further key:
 --
 --   <id> length   the number of entries
@@ -13,7 +13,7 @@ local steps = {}
 -- `unpack` is safe for fewer than 1,000 values.
 local CHUNK = 480
 
--- See batchq/core/record.py.
+-- See batchq/core/formats/record.py.
 local COMPENSATES = ',"compensates":true}'
 
 local function get(id, name)
@@ -136,7 +136,7 @@ function steps.restore(id, journal)
   if journal.waits ~= '' then set(id, 'waits', journal.waits) end
 end
 
--- Gives a job the row and the journal of its next run. See `Continuation` in batchq/core/steps.py.
+-- Gives a job the row and the journal of its next run. See `Continuation` in batchq/core/formats/steps.py.
 function steps.continue(id, continuation)
   local entries, size, _, keys = {}, 0, steps.signals(id)
   for i, entry in ipairs(continuation.entries) do entries[i] = entry end

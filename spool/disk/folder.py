@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.spool.disk import fs
 
 #: A directory with up to this many entries is read whole whenever a question about it is asked.

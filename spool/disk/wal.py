@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from batchq import log
-from batchq.core.clock import Clock
+from batchq.core.util.clock import Clock
 from batchq.errors import StoreError, StoreFull
 from batchq.spool.disk import fs, opening, writelock
 from batchq.spool.disk.layout import Layout

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
-from batchq.core.gates import Admission
-from batchq.core.record import MAX_INTEGER
-from batchq.core.states import ResultCode
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.record import MAX_INTEGER
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.gates import Admission
+from batchq.core.storage.store import RetentionPeriods
 from batchq.job import Claim, Completed, Outcome, Released, Retried
 from batchq.spool.engine import damage, finish, limiter, outcomes, permits, records, sequences, unique
 from batchq.spool.engine.database import QueueTransaction

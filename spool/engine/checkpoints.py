@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
 from batchq.job import Claim
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import ACTIVE, sql

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from batchq.core.states import ResultCode
-from batchq.core.store import MAX_JOBS
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import MAX_JOBS
 from batchq.job import Claim, Claims
 from batchq.spool.engine import damage, dead_calls, delayed, lease, overrides, promotion, ready, records
 from batchq.spool.engine.database import Database, QueueTransaction

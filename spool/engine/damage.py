@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from batchq.core.json import orjson
+from batchq.core.util.json import orjson
 from batchq.job import ERRORS_KEPT, pack_error
 from batchq.spool.engine import finish, records
 from batchq.spool.engine.database import QueueTransaction

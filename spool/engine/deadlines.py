@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from batchq.core.store import MAX_JOBS
+from batchq.core.storage.store import MAX_JOBS
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import sql
 

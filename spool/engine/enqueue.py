@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.states import ResultCode
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import RetentionPeriods
 from batchq.job import IdempotencyKey, NewJob, Results
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.insert import insert

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from batchq.core.batch import NOT_ENDED, NewBatch
-from batchq.core.json import orjson
-from batchq.core.states import State
+from batchq.core.formats.batch import NOT_ENDED, NewBatch
+from batchq.core.formats.states import State
+from batchq.core.util.json import orjson
 from batchq.job import IdempotencyKey
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.delayed import BLOCKED

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from batchq.core.dropped import HANDLER_CODES
-from batchq.core.store import RetentionPeriods
+from batchq.core.jobs.dropped import HANDLER_CODES
+from batchq.core.storage.store import RetentionPeriods
 from batchq.job import Completed
 from batchq.spool.engine import (
     batches,

@@ -1,4 +1,4 @@
-"""The history of attempts. `batchq.core.history` describes its chunks, their names and their streams."""
+"""The history of attempts. `batchq.core.reporting.history` describes its chunks, their names and their streams."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import sqlite3
 from collections.abc import Sequence
 from contextlib import suppress
 
-from batchq.core.history import UNRECORDED, Chunk, ChunkName
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
+from batchq.core.reporting.history import UNRECORDED, Chunk, ChunkName
 from batchq.spool.engine.schema import sql
 
 #: The most chunks that one step deletes, and the most steps in one transaction.

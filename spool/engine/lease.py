@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
 from batchq.job import Claim, DeadCall, Leases, Renewal, Sealed
 from batchq.spool.engine import damage, dead_calls, records, review
 from batchq.spool.engine.database import Database, QueueTransaction

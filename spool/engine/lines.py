@@ -1,14 +1,14 @@
 """The order of the jobs that wait for a limiter: by priority, then by the turns of their groups, then by position.
 
-`batchq.core.gates` describes lines, and `permits` keeps their jobs. Their turns are in the table `line_turn`. A limiter
-that has only the line with its own name needs no turns.
+`batchq.core.storage.gates` describes lines, and `permits` keeps their jobs. Their turns are in the table `line_turn`. A
+limiter that has only the line with its own name needs no turns.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from batchq.core.gates import Line
+from batchq.core.storage.gates import Line
 from batchq.spool.engine import permits
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.permits import WaitingJob

@@ -6,11 +6,11 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from batchq.core.clock import MAX_FIRE_MS, fire_ms
-from batchq.core.gates import RECHECK_MS
-from batchq.core.states import ResultCode
-from batchq.core.steps import Suspension
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import ResultCode
+from batchq.core.formats.steps import Suspension
+from batchq.core.storage.gates import RECHECK_MS
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import MAX_FIRE_MS, fire_ms
 from batchq.job import SNOOZE_MIN_MS, Buried, Lost, Released, Retried, Snoozed
 from batchq.spool.engine import delayed, finish, ready, records, steps, unique
 from batchq.spool.engine.database import QueueTransaction

@@ -1,14 +1,14 @@
 """Limits that replace those in the code (`limit_override`), and the counts of their tags (`override_tag`).
 
-`batchq.core.overrides` describes them.
+`batchq.core.storage.overrides` describes them.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from batchq.core.gates import LimiterSpec
-from batchq.core.overrides import Override, format_record, parse_record, tags_in
+from batchq.core.storage.gates import LimiterSpec
+from batchq.core.storage.overrides import Override, format_record, parse_record, tags_in
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 

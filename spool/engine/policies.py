@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.clock import MAX_FIRE_MS, fire_ms
-from batchq.core.record import PolicyRow, stamp_row, summarize
-from batchq.core.states import State
+from batchq.core.formats.record import PolicyRow, stamp_row, summarize
+from batchq.core.formats.states import State
+from batchq.core.util.clock import MAX_FIRE_MS, fire_ms
 from batchq.job import NewJob
 from batchq.spool.engine import deadlines, delayed, groups, permits, records, sequences, unique
 from batchq.spool.engine.database import QueueTransaction

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
 from batchq.job import Promoted
 from batchq.spool.engine import (
     batches,

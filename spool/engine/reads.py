@@ -6,11 +6,11 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
-from batchq.core.checkpoint import parse_checkpoint
-from batchq.core.payload import is_tagged_result, is_typed_result
-from batchq.core.record import summarize
-from batchq.core.states import TOTALS, State
-from batchq.core.steps import parse_waits
+from batchq.core.formats.checkpoint import parse_checkpoint
+from batchq.core.formats.payload import is_tagged_result, is_typed_result
+from batchq.core.formats.record import summarize
+from batchq.core.formats.states import TOTALS, State
+from batchq.core.formats.steps import parse_waits
 from batchq.errors import ConfigError
 from batchq.job import Job, Page, QueueStats
 from batchq.spool.engine import dead_calls, sequences

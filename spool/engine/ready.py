@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Generator, Sequence
 
-from batchq.core.store import MAX_BYTES
+from batchq.core.storage.store import MAX_BYTES
 from batchq.spool.engine import groups, places, records
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import ACTIVE, PENDING, sql

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from itertools import starmap
 from typing import Any, Final
 
-from batchq.core.record import HEAD_BYTES, PolicyRow
-from batchq.core.states import State
+from batchq.core.formats.record import HEAD_BYTES, PolicyRow
+from batchq.core.formats.states import State
 from batchq.job import ERRORS_KEPT
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import ACTIVE, COMPLETED, STATE_OF, sql

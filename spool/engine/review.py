@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from batchq.core.gates import RECHECK_MS, Line
+from batchq.core.storage.gates import RECHECK_MS, Line
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from batchq.core.schedule import DIRECTORY, MISSING, Changed, ScheduleChange
-from batchq.core.states import ResultCode
+from batchq.core.formats.schedule import DIRECTORY, MISSING, Changed, ScheduleChange
+from batchq.core.formats.states import ResultCode
 from batchq.spool.engine.database import Database, Transaction
 from batchq.spool.engine.insert import insert
 from batchq.spool.engine.schema import ACTIVE, DELAYED, PENDING, sql

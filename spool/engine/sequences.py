@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from batchq.core.sequences import Membership
+from batchq.core.storage.sequences import Membership
 from batchq.spool.engine import delayed, records
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import enable_ordering, sql

@@ -1,4 +1,4 @@
-"""The journals of jobs with durable steps. `batchq.core.steps` describes the entries.
+"""The journals of jobs with durable steps. `batchq.core.formats.steps` describes the entries.
 
 A journal counts only if its job is marked as durable. An older release deletes a job without its journal.
 """
@@ -7,9 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.record import as_compensating, as_durable, compensates, summarize, with_due_time, without_deadline
-from batchq.core.states import ResultCode, State
-from batchq.core.steps import (
+from batchq.core.formats.record import (
+    as_compensating,
+    as_durable,
+    compensates,
+    summarize,
+    with_due_time,
+    without_deadline,
+)
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.formats.steps import (
     CANCEL,
     KEPT_SIGNAL_KEYS,
     MAX_SIGNALS,

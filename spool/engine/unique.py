@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from batchq.core.record import PolicyRow
-from batchq.core.states import State
+from batchq.core.formats.record import PolicyRow
+from batchq.core.formats.states import State
 from batchq.spool.engine import checkpoints, delayed, permits, records, steps
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.records import JobRecord

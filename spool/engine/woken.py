@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from batchq.core.gates import Line
+from batchq.core.storage.gates import Line
 from batchq.spool.engine import lines, permits, ready
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import PENDING, sql

@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from batchq.core.json import orjson
+from batchq.core.util.json import orjson
 from batchq.spool.engine.delayed import BLOCKED
 from batchq.spool.engine.groups import PLACE_BOUNDARY, PLACE_OFFSET
 from batchq.spool.engine.ready import RESUMED_BOUNDARY

@@ -2,8 +2,8 @@
 
 import pytest
 
-from batchq.core.selection import Outline
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.reporting.selection import Outline
 
 
 def group_of(error):

@@ -10,7 +10,7 @@ from batchq import App
 from batchq.admin.checks.inspection import Inspection
 from batchq.admin.checks.queues import failing_attempts, parked_jobs
 from batchq.admin.doctor import examine
-from batchq.core.record import with_fields
+from batchq.core.formats.record import with_fields
 from batchq.features.history.handlers import Writer
 from batchq.job import NewJob, pack_row
 from batchq.master.child import Child

@@ -13,9 +13,9 @@ from batchq.admin.checks.queues import open_circuits, parked_jobs
 from batchq.admin.checks.schedules import stored_schedules
 from batchq.admin.checks.server import check_server
 from batchq.cli.top.draw import View, screen
-from batchq.core.clock import ManualClock
-from batchq.core.config import Settings
-from batchq.core.finding import Finding
+from batchq.core.handlers.finding import Finding
+from batchq.core.settings.config import Settings
+from batchq.core.util.clock import ManualClock
 from batchq.dashboard import cache
 from batchq.errors import StoreDenied
 from batchq.stores.factory import open_store

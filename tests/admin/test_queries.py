@@ -8,8 +8,8 @@ from batchq.admin.failures import group_failures
 from batchq.client import scan
 from batchq.client.changes import apply
 from batchq.client.scan import Scan
-from batchq.core.selection import Outline
-from batchq.core.states import COUNTED
+from batchq.core.formats.states import COUNTED
+from batchq.core.reporting.selection import Outline
 from batchq.job import NewJob
 from tests.support.operations import put, register_worker, take
 

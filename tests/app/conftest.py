@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from batchq.app import App
-from batchq.core.clock import SYSTEM, ManualClock
+from batchq.core.util.clock import SYSTEM, ManualClock
 from tests.app.helpers import RecordingStore
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import orjson
 
-from batchq.core.clock import ManualClock
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
+from batchq.core.util.clock import ManualClock
 from batchq.errors import StoreUnavailable
 from batchq.job import Completed, IdempotencyKey, NewJob, Results
 from batchq.stores.memory import MemoryStore

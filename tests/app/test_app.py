@@ -14,7 +14,7 @@ import pytest
 
 import batchq
 from batchq.app import App
-from batchq.core.config import Settings
+from batchq.core.settings.config import Settings
 from batchq.errors import ConfigError
 from batchq.stores.factory import open_store
 from tests.support.servers import free_port

@@ -10,8 +10,8 @@ import pydantic
 import pytest
 
 from batchq import App, ConfigError, ResultCode, State, current_job
-from batchq.core.json import orjson
-from batchq.core.status import needs_deployment
+from batchq.core.reporting.status import needs_deployment
+from batchq.core.util.json import orjson
 
 
 @pytest.fixture

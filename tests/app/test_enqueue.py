@@ -14,8 +14,8 @@ import orjson
 import pytest
 
 from batchq.app import App
-from batchq.core.clock import MAX_FIRE_MS, ManualClock
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.util.clock import MAX_FIRE_MS, ManualClock
 from batchq.errors import ConfigError, InternalError
 from tests.app.helpers import RecordingStore, last_row
 

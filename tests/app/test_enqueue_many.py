@@ -11,9 +11,9 @@ import orjson
 import pytest
 
 from batchq import App
-from batchq.core.clock import ManualClock
-from batchq.core.states import ResultCode, State
-from batchq.core.store import MAX_BYTES, MAX_JOBS
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import MAX_BYTES, MAX_JOBS
+from batchq.core.util.clock import ManualClock
 from batchq.errors import ConfigError, StoreUnavailable
 from batchq.job import IdempotencyKey, NewJob, Results
 from tests.app.helpers import RecordingStore

@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from batchq import App
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.errors import ConfigError
 from tests.app.helpers import APP, error_from
 from tests.support.pool_commands import all_jobs, app_on, call, key, server_of

@@ -7,8 +7,8 @@ from uuid import UUID
 import pytest
 
 from batchq import App, ConfigError, Middleware
-from batchq.core.envelope import parse_envelope
-from batchq.core.options import JobOptions
+from batchq.core.handlers.options import JobOptions
+from batchq.core.jobs.envelope import parse_envelope
 from batchq.spool.inbox_format import pack_files, parse_file
 
 

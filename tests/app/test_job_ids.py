@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from batchq import App
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.errors import ConfigError
 from tests.app.helpers import APP, error_from
 from tests.support.pool_commands import all_jobs, app_on, call, server_of

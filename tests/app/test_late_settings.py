@@ -5,15 +5,15 @@ import runpy
 import pytest
 
 from batchq import App, ConfigError
-from batchq.core.config import ALIASES, rules
-from batchq.core.setting_names import SettingArguments
+from batchq.core.settings.config import ALIASES, rules
+from batchq.core.settings.setting_names import SettingArguments
 
 
 @pytest.fixture(autouse=True)
 def isolated_directory(tmp_path, monkeypatch):
     for name in ("BATCHQ_URL", "BATCHQ_SPOOL"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr("batchq.core.config.default_spool", lambda environ=None: tmp_path / "default")
+    monkeypatch.setattr("batchq.core.settings.config.default_spool", lambda environ=None: tmp_path / "default")
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
 

@@ -9,8 +9,8 @@ import orjson
 import pytest
 
 from batchq.app import App
-from batchq.core.clock import ManualClock
-from batchq.core.states import ResultCode, State, unaccounted
+from batchq.core.formats.states import ResultCode, State, unaccounted
+from batchq.core.util.clock import ManualClock
 from batchq.errors import ConfigError, StoreUnavailable
 from batchq.job import NewJob
 from batchq.spool import drop

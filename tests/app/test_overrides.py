@@ -8,7 +8,7 @@ import pytest
 
 from batchq import App, Breaker, ConfigError, Limit
 from batchq.client.overrides import declared_limiters
-from batchq.core.states import State
+from batchq.core.formats.states import State
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ import pytest
 from numpy.typing import NDArray
 
 from batchq import App, ConfigError, Middleware
-from batchq.core.argument_check import as_received
-from batchq.core.status import needs_deployment
+from batchq.core.checks.argument_check import as_received
+from batchq.core.reporting.status import needs_deployment
 from tests.support.logs import reasons
 
 DAY = date(2030, 1, 31)

@@ -9,8 +9,8 @@ import pytest
 
 from batchq.app import App
 from batchq.client.refs import JobDead, ResultGone
-from batchq.core.clock import SYSTEM
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.util.clock import SYSTEM
 from batchq.errors import Dead
 from tests.app.helpers import RecordingStore, complete_one, last_row
 from tests.support.waiting import DEADLINE_S

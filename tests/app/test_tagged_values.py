@@ -13,10 +13,10 @@ import pytest
 
 from batchq import App, ConfigError, State, current_job
 from batchq.admin.blobs import old_blobs, unused_blobs
-from batchq.core.envelope import parse_envelope
-from batchq.core.masking import mask_job
-from batchq.core.options import JobOptions
-from batchq.core.tagged import _is_standard
+from batchq.core.formats.tagged import _is_standard
+from batchq.core.handlers.options import JobOptions
+from batchq.core.jobs.envelope import parse_envelope
+from batchq.core.reporting.masking import mask_job
 from batchq.job import NewJob
 from batchq.spool.inbox_format import parse_file
 from tests.support.dependencies import require

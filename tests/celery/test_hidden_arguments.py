@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from batchq.core.masking import HIDDEN_KEY, mask_job
+from batchq.core.reporting.masking import HIDDEN_KEY, mask_job
 from tests.support.dependencies import require
 
 require("starlette", "jinja2")

@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import Job, Lost, pack_error
 from tests.support.celery_site import PATIENT_LIMITS, opened
 from tests.support.dependencies import require

@@ -15,7 +15,7 @@ from celery.worker.control import Panel  # noqa: E402
 
 import batchq.celery  # noqa: E402
 from batchq.celery import control, unsupported  # noqa: E402
-from batchq.core.config import Settings  # noqa: E402
+from batchq.core.settings.config import Settings  # noqa: E402
 
 MANUAL = (Path(__file__).parents[2] / "docs" / "reference" / "celery.md").read_text()
 #: The modules of Celery that run under batchq.

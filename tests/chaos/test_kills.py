@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import Job
 from tests.chaos.judge import Charge, Kill, extra_starts, kill_one, runs_of, unseen_starts
 from tests.support.pools import on_redis

@@ -33,7 +33,7 @@ OPTIONS = ("--lease", "500ms", "--max-crashes", "1000", "--max-lost", "1000")
 #: process stopped with the spool's write lock blocks all writers, and the test must remain free to send SIGCONT.
 PRODUCER = """
 import select, sys
-from batchq.core.config import load
+from batchq.core.settings.config import load
 from batchq.job import NewJob, new_id, pack_row
 from batchq.stores.factory import open_store
 

@@ -4,7 +4,7 @@ import pytest
 
 import batchq
 from batchq import App, ConfigError, Selection
-from batchq.core.config import load
+from batchq.core.settings.config import load
 
 
 def test_limits_takes_its_options_after_the_subcommand(run, tmp_path):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.states import ResultCode
-from batchq.core.store import Store
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import Store
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
 from tests.support.commands import JobFactory, Run
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from batchq import App
-from batchq.core.blobs import store_key
+from batchq.core.formats.blobs import store_key
 from tests.support.pools import on_spool
 
 

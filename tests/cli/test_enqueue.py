@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.commands import JobFactory, Run
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from batchq import App, ConfigError
-from batchq.core.selection import Selection
+from batchq.core.reporting.selection import Selection
 from batchq.job import Completed
 from tests.support.operations import chunk_of
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from batchq.cli import jobs as command
-from batchq.core.batch import NewBatch
+from batchq.core.formats.batch import NewBatch
 from batchq.job import NewJob, pack_row
 from tests.support.commands import BATCHQ, JobFactory, Run, environment
 from tests.support.logs import restore_logging as restore_logging

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from batchq import App
 from batchq.client.overrides import declared_limiters
-from batchq.core.config import Settings
-from batchq.core.gates import Admission, LimiterSpec
+from batchq.core.settings.config import Settings
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.job import Completed, NewJob, Retried, pack_row
 from batchq.stores.factory import open_store
 from tests.support.commands import Run

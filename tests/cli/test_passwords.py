@@ -9,7 +9,7 @@ from urllib.parse import quote
 import psutil
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.cli.apps import POOL_APP
 from tests.support.pool_commands import call, server_of
 from tests.support.rig import Rig

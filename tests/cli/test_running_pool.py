@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.cli.apps import POOL_APP
 from tests.support.facilities import needs_proc
 from tests.support.pool_commands import app_on, call, key, server_of

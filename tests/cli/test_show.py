@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from batchq.core.gates import Admission, LimiterSpec
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.job import Retried, pack_error
 from tests.support.commands import JobFactory, Run
 from tests.support.waiting import until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.config import rules
+from batchq.core.settings.config import rules
 from tests.cli.apps import POOL_APP, SHOP_APP
 from tests.support.commands import BATCHQ, Run, environment
 from tests.support.pool_commands import call

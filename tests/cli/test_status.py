@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import TOTALS, unaccounted
+from batchq.core.formats.states import TOTALS, unaccounted
 from tests.support.commands import BATCHQ, JobFactory, Run, environment
 from tests.support.waiting import DEADLINE_S
 

@@ -6,8 +6,8 @@ import re
 import pytest
 
 from batchq.admin.snapshot import Poller
-from batchq.core.states import State
-from batchq.core.steps import CANCEL, NEVER_MS, NewSteps, Suspension, child_signal, pack_entry
+from batchq.core.formats.states import State
+from batchq.core.formats.steps import CANCEL, NEVER_MS, NewSteps, Suspension, child_signal, pack_entry
 from batchq.features.steps.queries import saved_steps
 from batchq.job import Buried, Retried, Snoozed, pack_error
 from tests.support.operations import a_job

@@ -11,8 +11,8 @@ import pytest
 import redis
 
 from batchq.admin import snapshot
-from batchq.core.clock import ManualClock
-from batchq.core.config import Settings
+from batchq.core.settings.config import Settings
+from batchq.core.util.clock import ManualClock
 from batchq.stores.factory import open_store
 from tests.support.commands import BATCHQ, JobFactory, Run, environment
 from tests.support.servers import Server, flavours

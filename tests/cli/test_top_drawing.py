@@ -15,7 +15,7 @@ from batchq.admin.snapshot import Poller, Snapshot
 from batchq.app import App
 from batchq.cli.top.draw import View, count, screen
 from batchq.cli.top.screen import act, keys_of
-from batchq.core.states import TOTALS
+from batchq.core.formats.states import TOTALS
 from batchq.errors import QueueUnavailable
 from batchq.job import Buried, NewJob, QueueStats, new_id, pack_error, pack_row
 from batchq.stores.lists import POOLS

@@ -6,8 +6,8 @@ import pytest
 
 from batchq import App, Dead, current_job
 from batchq.cli import limits, output, show, status
-from batchq.core.gates import GateState, describe_failures
-from batchq.core.record import with_fields
+from batchq.core.formats.record import with_fields
+from batchq.core.storage.gates import GateState, describe_failures
 from batchq.job import NewJob, pack_row
 from tests.support.servers import free_port
 from tests.support.timeouts import retry_once

@@ -8,10 +8,10 @@ import pytest
 from batchq import App
 from batchq.client import changes
 from batchq.client.scan import Scan
-from batchq.core.record import pack_row, with_policy
-from batchq.core.selection import Selection
-from batchq.core.states import ResultCode, State
-from batchq.core.store import MAX_JOBS
+from batchq.core.formats.record import pack_row, with_policy
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.reporting.selection import Selection
+from batchq.core.storage.store import MAX_JOBS
 from batchq.job import Buried, Completed, NewJob
 from batchq.spool.engine.store import SqlStore
 from batchq.stores import maintenance

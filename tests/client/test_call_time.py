@@ -11,9 +11,9 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from batchq import App
-from batchq.core.clock import SYSTEM, ManualClock
-from batchq.core.states import State
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import State
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import SYSTEM, ManualClock
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.drain import DatabaseDrain
 from batchq.stores.fallback.forward import RedisDrain

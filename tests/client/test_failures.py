@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from batchq import App, JobDead, WorkflowFailed
-from batchq.core.masking import HIDDEN_KEY
+from batchq.core.reporting.masking import HIDDEN_KEY
 
 
 @pytest.fixture

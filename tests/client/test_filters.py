@@ -6,8 +6,8 @@ import pytest
 
 from batchq import App, ConfigError, Dead, webhooks
 from batchq.client.scan import Scan
-from batchq.core.selection import Selection
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.reporting.selection import Selection
 from batchq.webhooks.limits import DeliveryFailed
 
 URL = "http://127.0.0.1/hook"

@@ -11,7 +11,7 @@ import pytest
 
 from batchq import App, StoreFull, StoreUnavailable
 from batchq.client import bridge
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.stores.redis.transport import connection, pool, sentinel
 from batchq.stores.redis.transport.first_try import RedisFirstTry
 from tests.support.cluster import cluster  # noqa: F401 - a fixture

@@ -6,8 +6,8 @@ import pytest
 
 from batchq import App
 from batchq.client.scan import Scan
-from batchq.core.selection import Selection
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.reporting.selection import Selection
 from batchq.job import NewJob
 from tests.support.commands import JobFactory
 

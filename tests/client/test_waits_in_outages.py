@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from batchq import App, StoreUnavailable
 from batchq.cli import batches, workflows
 from batchq.client import polling
-from batchq.core.clock import ManualClock
+from batchq.core.util.clock import ManualClock
 from batchq.errors import StoreDenied
 from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed

@@ -5,8 +5,8 @@ Most of it lasts only for a moment in a pool, so this calls the release's store 
 
 from pathlib import Path
 
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.job import Completed, Released, Retried, pack_error
 from tests.support.waiting import until
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from batchq.core.gates import LimiterSpec
+from batchq.core.storage.gates import LimiterSpec
 from batchq.job import Released, Retried, pack_error
 from tests.support.waiting import until
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.dedicated import serving
+from batchq.core.settings.dedicated import serving
 
 from .scenario_0_17 import DAILY, HOURLY, START, import_command
 from .snapshot import recorded, restore

@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.status import needs_deployment
+from batchq.core.reporting.status import needs_deployment
 
 from .deployment import V0_18
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.gates import Admission, GateState, LimiterSpec
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, GateState, LimiterSpec
+from batchq.core.storage.store import Store
 from batchq.job import Claim, Outcome, Retried
 from tests.support.operations import Q, acknowledge_one, an_error
 

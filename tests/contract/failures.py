@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import ResultCode
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import Store
 from batchq.job import Claim, Retried, pack_error
 from tests.support.operations import Q
 from tests.support.servers import FLAVOURS

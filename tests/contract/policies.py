@@ -1,7 +1,7 @@
 """Helpers for jobs with a unique key or a deadline."""
 
-from batchq.core import record
-from batchq.core.policy import Ambient, Policy
+from batchq.core.formats import record
+from batchq.core.handlers.policy import Ambient, Policy
 from batchq.spool.engine.store import SqlStore
 from tests.support.operations import Q
 

@@ -8,8 +8,8 @@ from hashlib import sha1
 import orjson
 import pytest
 
-from batchq.core.states import ResultCode, State, unaccounted
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State, unaccounted
+from batchq.core.storage.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, Outcome, Released, Retried, Snoozed, pack_error
 from batchq.stores.redis.notes import part
 from batchq.worker.parking import Parking

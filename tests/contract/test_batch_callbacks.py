@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.record import callback_start
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.record import callback_start
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Buried, Claim, Completed, Lost, Released, pack_row
 from tests.support.operations import (

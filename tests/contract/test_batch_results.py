@@ -1,7 +1,7 @@
 """A batch's results last until it has ended."""
 
 from batchq import State
-from batchq.core.batch import NewBatch
+from batchq.core.formats.batch import NewBatch
 from batchq.job import Completed
 from batchq.stores.maintenance import delete_old
 from tests.support.operations import Q, a_job, acknowledge_one, register_worker

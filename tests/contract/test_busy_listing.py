@@ -13,8 +13,8 @@ import pytest
 
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
-from batchq.core.record import with_policy
-from batchq.core.states import COUNTED, State
+from batchq.core.formats.record import with_policy
+from batchq.core.formats.states import COUNTED, State
 from batchq.job import Completed, Released, pack_row
 from batchq.stores.redis.store import RedisStore
 from tests.support.operations import DAY_MS, OUTCOMES, Q, a_job, listed, put, register_worker, retried, take

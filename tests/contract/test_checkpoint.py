@@ -1,8 +1,8 @@
 """Checkpoints are fenced, ordered, and deleted with their job."""
 
 from batchq import Progress, ResultCode, State
-from batchq.core.checkpoint import pack_checkpoint
-from batchq.core.store import DeferredCheckpoint
+from batchq.core.formats.checkpoint import pack_checkpoint
+from batchq.core.storage.store import DeferredCheckpoint
 from batchq.job import Completed, NewJob
 from tests.support.operations import (
     OUTCOMES,

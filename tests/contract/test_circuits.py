@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.gates import LimiterSpec
-from batchq.core.record import with_policy
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.record import with_policy
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import LimiterSpec
+from batchq.core.storage.store import Store
 from batchq.job import Buried, Completed, Released, pack_row
 from tests.contract.admissions import acknowledge, claim_and_admit, failed, ids, limiter_state
 from tests.support.operations import Q, a_job, an_error, put, read, register_worker

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.overrides import Override
-from batchq.core.record import with_policy
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.record import with_policy
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, LimiterSpec
+from batchq.core.storage.overrides import Override
 from batchq.job import Buried, Completed, Released
 from tests.contract.admissions import acknowledge, claim_and_admit, failed, limiter_state
 from tests.support.operations import Q, a_job, an_error, listed, put, read, register_worker, take

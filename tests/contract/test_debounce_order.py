@@ -2,10 +2,10 @@
 
 import pytest
 
-from batchq.core.checkpoint import pack_checkpoint
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.states import ResultCode, State
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.checkpoint import pack_checkpoint
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, LimiterSpec
+from batchq.core.storage.store import RetentionPeriods
 from batchq.job import Buried, Completed
 from tests.contract.policies import offer, with_policy
 from tests.support.operations import (

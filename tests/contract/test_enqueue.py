@@ -5,9 +5,9 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import MAX_FIRE_MS
 from batchq.errors import ConfigError
 from batchq.job import Completed, IdempotencyKey, new_id, pack_row
 from tests.support.operations import (

@@ -1,8 +1,8 @@
 """Several enqueue calls forwarded from a spool at once, each with its own idempotency key."""
 
-from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.states import ResultCode, State
-from batchq.core.store import EnqueueCall
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import EnqueueCall
+from batchq.core.util.clock import MAX_FIRE_MS
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import IdempotencyKey, NewJob, pack_row
 

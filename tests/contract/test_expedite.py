@@ -1,7 +1,7 @@
 """A delayed job can be made ready before it is due."""
 
 from batchq import ResultCode, State
-from batchq.core.gates import Admission, LimiterSpec
+from batchq.core.storage.gates import Admission, LimiterSpec
 from tests.support.operations import (
     Q,
     a_job,

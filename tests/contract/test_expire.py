@@ -1,8 +1,8 @@
 """Deadlines of waiting jobs."""
 
-from batchq.core.batch import NewBatch
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.job import Buried, Completed
 from tests.contract.policies import index_size, offer, with_policy
 from tests.support.operations import (

@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.monitor import Backlog
-from batchq.core.record import with_policy
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.record import with_policy
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, LimiterSpec
+from batchq.core.storage.monitor import Backlog
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released
 from tests.support.operations import (

@@ -1,6 +1,6 @@
 """The reads that let a master skip idle queues and delete old jobs without loading them."""
 
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
 from batchq.job import Buried, NewJob, pack_row
 
 LEASE_MS = 15_000

@@ -2,9 +2,9 @@
 
 import pytest
 
-from batchq.core.history import ChunkName
-from batchq.core.states import ResultCode
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import ResultCode
+from batchq.core.reporting.history import ChunkName
+from batchq.core.storage.store import RetentionPeriods
 from batchq.features.history import handlers
 from batchq.features.history.queries import RunFilter, find
 from batchq.job import Buried, Claim, Completed, Snoozed

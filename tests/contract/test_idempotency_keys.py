@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from batchq.core.states import ResultCode, State
-from batchq.core.store import RetentionPeriods, Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import RetentionPeriods, Store
 from batchq.job import Completed, IdempotencyKey
 from tests.support.operations import Q, a_job, acknowledge_one, listed, put, register_worker, snapshot, state_of, take
 from tests.support.stores import Backend

@@ -2,8 +2,8 @@
 
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.batch import NewBatch
+from batchq.core.storage.store import RetentionPeriods
 from tests.support.operations import OUTCOMES, Q, a_job, acknowledge_one, register_worker, take
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import COUNTED, ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import COUNTED, ResultCode, State
+from batchq.core.storage.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Completed, Page
 from tests.support.operations import (

@@ -2,9 +2,9 @@
 
 import pytest
 
-from batchq.core.gates import LimiterSpec
-from batchq.core.record import with_policy
-from batchq.core.states import ResultCode
+from batchq.core.formats.record import with_policy
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.gates import LimiterSpec
 from batchq.job import Completed
 from batchq.spool.engine.database import Flush
 from batchq.spool.engine.store import SqlStore

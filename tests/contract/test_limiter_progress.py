@@ -4,10 +4,10 @@ from itertools import cycle
 
 import pytest
 
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.overrides import Override
-from batchq.core.record import pack_row, with_policy
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.record import pack_row, with_policy
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, LimiterSpec
+from batchq.core.storage.overrides import Override
 from batchq.job import Completed, Released
 from batchq.spool.engine.database import Flush
 from batchq.spool.engine.store import SqlStore

@@ -2,8 +2,8 @@
 
 import pytest
 
-from batchq.core.gates import LimiterSpec
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.gates import LimiterSpec
 from batchq.job import Completed, Released, Snoozed
 from tests.contract.admissions import acknowledge, claim_and_admit, failed, ids, request_admission
 from tests.support.operations import Q, a_job, put, register_worker, take

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.gates import Admission, GateState, LimiterSpec
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, GateState, LimiterSpec
+from batchq.core.storage.store import Store
 from batchq.job import Buried, Claim, Completed, Lost, Released, Snoozed
 from tests.contract.admissions import acknowledge, claim_and_admit, failed, ids, limiter_state, request_admission
 from tests.support.operations import Q, an_error, expire, nonzero, put, read, recover, register_worker, take

@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
 from batchq.errors import StoreFull
 from batchq.job import IdempotencyKey
 from batchq.stores.redis.store import RedisStore

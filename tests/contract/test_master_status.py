@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.store import Store
+from batchq.core.storage.store import Store
 from tests.support.stores import Backend
 from tests.support.waiting import until
 

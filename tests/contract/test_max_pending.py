@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Store
 from batchq.errors import QueueFull
 from batchq.job import IdempotencyKey
 from tests.support.operations import (

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from batchq.core.store import Store, Waiter
+from batchq.core.storage.store import Store, Waiter
 from batchq.job import Completed
 from tests.support.operations import (
     OUTCOMES,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
 from batchq.job import Buried, Claims, Completed, DeadCall
 from tests.contract.policies import with_policy
 from tests.support.operations import Q, a_job, active, an_error, is_notified, lost, put, register_worker, retried, take

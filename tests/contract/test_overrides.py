@@ -2,10 +2,10 @@
 
 import pytest
 
-from batchq.core.gates import LimiterSpec
-from batchq.core.overrides import Override
-from batchq.core.states import ResultCode, State
-from batchq.core.store import QUIET_REQUEST_MS
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import LimiterSpec
+from batchq.core.storage.overrides import Override
+from batchq.core.storage.store import QUIET_REQUEST_MS
 from batchq.job import Completed, Released
 from tests.contract.admissions import acknowledge, claim_and_admit, failed, ids, limiter_state
 from tests.support.operations import Q, put, register_worker

@@ -2,9 +2,9 @@
 
 import pytest
 
-from batchq.core.batch import NewBatch, pack_id, pack_result
-from batchq.core.record import callback_start
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.batch import NewBatch, pack_id, pack_result
+from batchq.core.formats.record import callback_start
+from batchq.core.formats.states import ResultCode, State
 from batchq.job import Buried, Completed, Released, pack_row
 from tests.support.operations import Q, a_job, acknowledge_one, an_error, batch_stats, put, register_worker, take
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Store
 from batchq.job import Completed
 from tests.support.operations import (
     OUTCOMES,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State
-from batchq.core.store import RetentionPeriods, Store
+from batchq.core.formats.states import State
+from batchq.core.storage.store import RetentionPeriods, Store
 from batchq.job import Completed, Promoted
 from tests.support.operations import (
     DRIFT_MS,

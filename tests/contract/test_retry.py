@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import MAX_FIRE_MS
 from batchq.job import ERRORS_KEPT, Released, Retried, Snoozed
 from tests.support.operations import (
     Q,

@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from batchq import ConfigError, ResultCode, State, StoreUnavailable
-from batchq.core.schedule import DELETE_MS, INACTIVE_MS, REFRESH_MS, ScheduleChange
+from batchq.core.formats.schedule import DELETE_MS, INACTIVE_MS, REFRESH_MS, ScheduleChange
 from batchq.features.schedules.queries import (
     ScheduleError,
     list_schedules,

@@ -2,11 +2,11 @@
 
 import pytest
 
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.monitor import Backlog
-from batchq.core.record import pack_row, with_policy
-from batchq.core.states import ResultCode, State
-from batchq.core.store import MAX_JOBS
+from batchq.core.formats.record import pack_row, with_policy
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, LimiterSpec
+from batchq.core.storage.monitor import Backlog
+from batchq.core.storage.store import MAX_JOBS
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released, Snoozed
 from tests.support.operations import (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import ResultCode, State
-from batchq.core.store import MAX_BYTES, MAX_JOBS, Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import MAX_BYTES, MAX_JOBS, Store
 from batchq.job import Completed, IdempotencyKey, pack_row
 from tests.support.operations import (
     OUTCOMES,

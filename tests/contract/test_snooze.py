@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import MAX_FIRE_MS
 from batchq.job import SNOOZE_MIN_MS, Snoozed
 from tests.support.operations import Q, acknowledge_one, active, listed, nonzero, put, read, register_worker, take
 from tests.support.stores import Backend

@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from batchq.core.options import OPTIONS, JobOptions
+from batchq.core.handlers.options import OPTIONS, JobOptions
 from tests.contract.machine.backlogs import BacklogSimulation
 from tests.contract.machine.calls import DRAWN, DRAWN_LIMITERS, NOT_STORED
 from tests.contract.machine.rare_events import SCRIPTS, ScriptedSimulation

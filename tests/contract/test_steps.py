@@ -3,9 +3,9 @@
 import pytest
 
 from batchq import ResultCode, State
-from batchq.core import steps
-from batchq.core.record import as_step, continued, handler_name, pack_row, parse_row, summarize, with_policy
-from batchq.core.steps import (
+from batchq.core.formats import steps
+from batchq.core.formats.record import as_step, continued, handler_name, pack_row, parse_row, summarize, with_policy
+from batchq.core.formats.steps import (
     CONTINUE,
     NEVER_MS,
     Continuation,
@@ -17,7 +17,7 @@ from batchq.core.steps import (
     pack_entry,
     parse_entry,
 )
-from batchq.core.workflows import child_batch
+from batchq.core.formats.workflows import child_batch
 from batchq.features.workflows.forwarder import deliver_before_move, forward
 from batchq.job import Completed, Edit, Snoozed
 from batchq.spool import SpoolStore

@@ -8,12 +8,12 @@ from itertools import count
 import pytest
 
 from batchq import App, ConfigError, ResultCode, ScheduleError, StoreFull, StoreUnavailable
-from batchq.core.schedule import DELETE_MS, DIRECTORY, MISSING, ScheduleChange
+from batchq.core.formats.schedule import DELETE_MS, DIRECTORY, MISSING, ScheduleChange
 from batchq.features.metrics import store_metrics
 from batchq.features.schedules import queries, stored
 from batchq.features.schedules.scheduler import delete_abandoned, offer_due_tick
 from batchq.features.schedules.tasks import StoredSchedules
-from batchq.master.tasks import Access
+from batchq.master.tasks.base import Access
 from tests.support.operations import DAY_MS, Q, a_job
 from tests.support.schedules import BURY, end, master, run_all_stored
 from tests.support.waiting import DEADLINE_S

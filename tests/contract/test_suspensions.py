@@ -3,9 +3,9 @@
 import pytest
 
 from batchq import ResultCode, State
-from batchq.core.gates import LimiterSpec
-from batchq.core.record import pack_row, with_policy
-from batchq.core.steps import NEVER_MS, NewSteps, Suspension, new_signal, pack_entry
+from batchq.core.formats.record import pack_row, with_policy
+from batchq.core.formats.steps import NEVER_MS, NewSteps, Suspension, new_signal, pack_entry
+from batchq.core.storage.gates import LimiterSpec
 from batchq.job import Completed, Released, Snoozed
 from tests.contract.admissions import claim_and_admit, failed, ids, limiter_state, request_admission
 from tests.support.operations import Q, a_job, acknowledge_one, active, put, read, register_worker, retried, take

@@ -8,8 +8,8 @@ from collections import Counter
 
 import pytest
 
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Store
 from batchq.job import Claim, Completed, Outcome
 from tests.support.operations import (
     OUTCOMES,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from batchq.core.states import ResultCode, State
-from batchq.core.store import RetentionPeriods, Store
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import RetentionPeriods, Store
 from batchq.job import Buried, Claim, NewJob, pack_error
 from batchq.stores.redis.notes import apart
 from tests.contract.failures import error_with_traceback, fail, make_traceback, redis_hash

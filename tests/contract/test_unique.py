@@ -2,11 +2,11 @@
 
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.checkpoint import pack_checkpoint
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.record import stamp_row
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.checkpoint import pack_checkpoint
+from batchq.core.formats.record import stamp_row
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Buried, CarriedCounters, Completed, IdempotencyKey, Released, Snoozed, pack_error
 from tests.contract.policies import index_size, offer, with_policy

@@ -1,7 +1,7 @@
 """The records of workflows, which change only by compare-and-set, and the polling of their events."""
 
-from batchq.core.store import MAX_BYTES
-from batchq.core.workflows import LEFT_MS, WorkflowChange
+from batchq.core.formats.workflows import LEFT_MS, WorkflowChange
+from batchq.core.storage.store import MAX_BYTES
 from tests.support.operations import Q
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
 from batchq.errors import StoreFull
 from batchq.job import Buried, Completed
 from tests.support.operations import Q, a_job, an_error, lost, put, register_worker, retried, take

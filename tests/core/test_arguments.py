@@ -16,11 +16,11 @@ from django.utils.safestring import mark_safe
 from pydantic import BaseModel, Field, RootModel, SecretStr
 
 from batchq import App, State
-from batchq.core.blobs import NO_BLOBS
-from batchq.core.envelope import parse_envelope
-from batchq.core.options import JobOptions
-from batchq.core.payload import MAX_DEPTH
-from batchq.core.tagged import pack_tagged
+from batchq.core.formats.blobs import NO_BLOBS
+from batchq.core.formats.payload import MAX_DEPTH
+from batchq.core.formats.tagged import pack_tagged
+from batchq.core.handlers.options import JobOptions
+from batchq.core.jobs.envelope import parse_envelope
 from tests.support.handler_kinds import every_kind, register
 
 DAY = date(2030, 1, 31)

@@ -3,7 +3,7 @@
 from decimal import Decimal
 from itertools import product
 
-from batchq.core.cells import Amounts, StoredNumber
+from batchq.core.values.cells import Amounts, StoredNumber
 
 
 def test_plain_numbers_have_the_text_that_decimal_gives_them():

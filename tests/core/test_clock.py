@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from batchq.core.clock import MAX_FIRE_MS, ManualClock, due_ms, fire_ms
+from batchq.core.util.clock import MAX_FIRE_MS, ManualClock, due_ms, fire_ms
 
 
 @given(st.integers(0, MAX_FIRE_MS * 1000), st.integers(0, 10**9))

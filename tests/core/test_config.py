@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from batchq.core import config
-from batchq.core import setting_types as kinds
-from batchq.core.config import Settings, load, masked, scrub
+from batchq.core.settings import config
+from batchq.core.settings import setting_types as kinds
+from batchq.core.settings.config import Settings, load, masked, scrub
 from batchq.errors import ConfigError
 
 

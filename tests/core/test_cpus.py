@@ -2,8 +2,8 @@
 
 import pytest
 
-from batchq.core import cpus
-from batchq.core.config import Settings
+from batchq.core.settings.config import Settings
+from batchq.core.util import cpus
 
 
 @pytest.mark.parametrize(

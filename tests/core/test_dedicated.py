@@ -4,9 +4,9 @@ import pytest
 
 from batchq import App, ConfigError
 from batchq.admin.stats import slots_of
-from batchq.core import config
-from batchq.core.dedicated import MAIN, divide, largest_group, serving
-from batchq.core.pool_checks import check_pool
+from batchq.core.checks.pool_checks import check_pool
+from batchq.core.settings import config
+from batchq.core.settings.dedicated import MAIN, divide, largest_group, serving
 
 TABLE = {"mail": {}, "hooks": {"processes": 2, "concurrency": 50}}
 QUEUES = ("default", "hooks", "mail", "reports")

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from batchq.core.files import sync_file, write_durably
+from batchq.core.util.files import sync_file, write_durably
 
 
 def fail_to_sync(monkeypatch, is_kind, number):

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-PRELUDE = "import ctypes, gc, os\nfrom batchq.core.forks import PerProcess, Stage, on_fork\n"
+PRELUDE = "import ctypes, gc, os\nfrom batchq.core.util.forks import PerProcess, Stage, on_fork\n"
 
 
 def output_of(source):

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from batchq.core.arguments import ArgumentTypes
-from batchq.core.json import orjson
-from batchq.core.mistakes import warn_of_changed_value
+from batchq.core.handlers.mistakes import warn_of_changed_value
+from batchq.core.util.json import orjson
+from batchq.core.values.arguments import ArgumentTypes
 from batchq.features.steps import classes
 from tests.support.dependencies import require
 from tests.support.logs import reasons

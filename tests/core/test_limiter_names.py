@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.gates import MAX_NAME, limiter_name
+from batchq.core.storage.gates import MAX_NAME, limiter_name
 
 
 def test_short_name_is_unchanged() -> None:

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given, settings, strategies
 
 from batchq import App
-from batchq.core import masking
-from batchq.core.excerpts import shorten_text
-from batchq.core.history import stored_rows
-from batchq.core.json import orjson
-from batchq.core.masking import mask, mask_job, mask_response, mask_text
+from batchq.core.reporting import masking
+from batchq.core.reporting.excerpts import shorten_text
+from batchq.core.reporting.history import stored_rows
+from batchq.core.reporting.masking import mask, mask_job, mask_response, mask_text
+from batchq.core.util.json import orjson
 from batchq.features.history.queries import RunFilter, find
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from batchq import App, Call, ConfigError, Middleware
-from batchq.core.envelope import parse_envelope
-from batchq.core.options import OPTIONS, JobOptions
+from batchq.core.handlers.options import OPTIONS, JobOptions
+from batchq.core.jobs.envelope import parse_envelope
 
 LATER = datetime(2035, 1, 2, 3, 4, 5, 678900, tzinfo=UTC)
 

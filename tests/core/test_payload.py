@@ -18,7 +18,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from batchq.core.payload import MAX_DEPTH, pack, parse
+from batchq.core.formats.payload import MAX_DEPTH, pack, parse
 
 INTS = st.integers(-(2**63), 2**64 - 1)
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)

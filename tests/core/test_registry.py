@@ -11,8 +11,8 @@ import pytest
 
 from batchq.app import App
 from batchq.backoff import Called, Curve, exponential
-from batchq.core.arity import Arity
-from batchq.core.registry import Registry
+from batchq.core.handlers.registry import Registry
+from batchq.core.values.arity import Arity
 from batchq.errors import ConfigError, UnknownHandler
 
 

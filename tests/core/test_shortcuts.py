@@ -8,9 +8,9 @@ from typing import Annotated, Optional
 import msgspec
 import pytest
 
-from batchq.core.arguments import ArgumentTypes
-from batchq.core.conversion import Converter
-from batchq.core.shortcuts import shortcut_for
+from batchq.core.values.arguments import ArgumentTypes
+from batchq.core.values.conversion import Converter
+from batchq.core.values.shortcuts import shortcut_for
 
 SCALARS = (str, bool, int, float, Decimal, date, datetime)
 ANNOTATIONS = (

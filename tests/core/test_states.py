@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import COUNTED, TOTALS, unaccounted
+from batchq.core.formats.states import COUNTED, TOTALS, unaccounted
 
 
 def counts_and_totals(**given: int) -> tuple[dict[str, int], dict[str, int]]:

@@ -1,6 +1,6 @@
 """The functions that bypass a named tuple's constructor must follow any change to its fields."""
 
-from batchq.core.attempt import Prepared, prepare_plain
+from batchq.core.jobs.attempt import Prepared, prepare_plain
 from batchq.features.imports.readers.rows import Row, new_row
 from batchq.job import Claim, Completed, NewJob, completed_without_result, new_claim, new_job
 from batchq.stores.redis.codec import options_of

@@ -10,7 +10,7 @@ from batchq.admin.failures import DeadJobs
 from batchq.admin.snapshot import Snapshot
 from batchq.cli import main, output
 from batchq.cli.top.draw import View, screen
-from batchq.core.text import MAX_MESSAGE
+from batchq.core.util.text import MAX_MESSAGE
 from batchq.errors import ConfigError
 from batchq.job import Buried, NewJob
 from batchq.log import TextFormat

@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 import pytest
 
-from batchq.core.arguments import ArgumentTypes
+from batchq.core.values.arguments import ArgumentTypes
 
 
 @dataclass

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.config import load
+from batchq.core.settings.config import load
 from batchq.errors import ConfigError
 from tests.support.pool_commands import call
 from tests.support.rig import Rig

@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel
 
 from batchq import Dead
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
 
 ENQUEUE = "/enqueue?job=take"
 

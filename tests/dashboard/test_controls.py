@@ -1,7 +1,7 @@
 """Changing limits and quieting pools from the dashboard."""
 
 from batchq import App
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.dashboard import HTML, connect
 
 POOL = {"id": "m1", "host": "web-1", "pid": 7, "state": "running", "queues": [], "workers": [], "since_ms": 1}

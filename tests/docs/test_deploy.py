@@ -14,8 +14,8 @@ import pytest
 import yaml
 
 from batchq.cli.group import COMMANDS
-from batchq.core.config import Settings, load, rules
-from batchq.core.timing import zone_of
+from batchq.core.settings.config import Settings, load, rules
+from batchq.core.util.timing import zone_of
 from batchq.master.lifecycle import CANT_START, GAVE_UP, NO_STORE
 from batchq.worker.departure import LAST_GRACE_S
 from tests.support.waiting import DEADLINE_S

@@ -21,7 +21,7 @@ import redis
 
 import batchq
 from batchq.cli.group import cli
-from batchq.core.states import TOTALS
+from batchq.core.formats.states import TOTALS
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, commands
 from tests.docs.reader import Page, Reader, skipped_blocks
 from tests.support.commands import Run

@@ -9,7 +9,7 @@ import pytest
 
 import batchq
 from batchq.cli.group import COMMANDS
-from batchq.core import config
+from batchq.core.settings import config
 from tests.docs.pages import DOCS, ROOT
 from tests.support.commands import environment
 from tests.support.dependencies import unavailable

@@ -8,8 +8,9 @@ import pytest
 
 from batchq import job
 from batchq.cli import exits
-from batchq.core import clock, registry
-from batchq.core.config import Settings, rules
+from batchq.core.handlers import registry
+from batchq.core.settings.config import Settings, rules
+from batchq.core.util import clock
 from batchq.master import lifecycle
 from batchq.stores.redis.transport import url
 from tests.docs.pages import DOCS, ROOT

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from batchq import App
-from batchq.core.signatures import sign_standard
+from batchq.core.util.signatures import sign_standard
 from batchq.errors import ConfigError, StoreUnavailable
 from batchq.ingress.sources import Bucket, parse_rate, read_sources
 from tests.support.ingress import web

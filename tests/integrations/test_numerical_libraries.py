@@ -109,7 +109,7 @@ LIBRARIES = {
 ITEMS = 6
 BEFORE = """
 import json, os, sys, batchq, numpy
-from batchq.master import fork_watch
+from batchq.master.tasks import fork_watch
 from notes import note
 fork_watch.CHECK_S = 1
 points = numpy.random.default_rng(0).normal(size=(5020, 32))

@@ -5,8 +5,8 @@ import signal
 import pytest
 
 from batchq import App, ConfigError
-from batchq.core.config import load
-from batchq.master.autoscale import SHRINK_CHECKS, Load, Trend, decide
+from batchq.core.settings.config import load
+from batchq.master.tasks.autoscale import SHRINK_CHECKS, Load, Trend, decide
 from tests.support.pools import on_spool
 
 
@@ -64,7 +64,7 @@ def test_an_invalid_range_is_refused(text):
 
 
 APP = """
-from batchq.master import autoscale
+from batchq.master.tasks import autoscale
 
 def decide(*args, original=autoscale.decide):
     may_shrink = os.path.exists(os.path.join(os.path.dirname(os.environ["LEDGER"]), "shrink"))
@@ -131,7 +131,7 @@ def crash():
     os._exit(1)
 
 
-from batchq.master import autoscale
+from batchq.master.tasks import autoscale
 
 decide = autoscale.decide
 autoscale.decide = lambda *args: open("checked", "w").close() or decide(*args)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State
-from batchq.core.steps import new_signal
+from batchq.core.formats.states import State
+from batchq.core.formats.steps import new_signal
 from tests.support.pools import on_spool
 from tests.support.rig import Rig
 from tests.support.snippets import HELD

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import Lost
 from tests.support.operations import an_error, promote_all
 from tests.support.pools import on_redis, on_spool

@@ -158,7 +158,7 @@ def test_worker_that_resumes_before_it_is_reaped_keeps_its_new_jobs(tmp_path: Pa
 #: Seals a dead worker, releases the first of its claims, and is killed before the second.
 REAPER = """
 import os, signal, sys
-from batchq.core.config import load
+from batchq.core.settings.config import load
 from batchq.job import Released
 from batchq.stores.factory import open_store
 

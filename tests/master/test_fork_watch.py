@@ -9,7 +9,7 @@ from tests.support.pools import on_spool
 APP = """
 import multiprocessing
 from concurrent.futures import ThreadPoolExecutor
-from batchq.master import fork_watch
+from batchq.master.tasks import fork_watch
 
 fork_watch.CHECK_S = 0.05
 executor = ThreadPoolExecutor(1)

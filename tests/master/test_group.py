@@ -3,7 +3,7 @@
 import os
 from math import inf
 
-from batchq.core.config import Settings
+from batchq.core.settings.config import Settings
 from batchq.master.child import Child
 from batchq.master.group import Group
 from batchq.master.pool import Pool

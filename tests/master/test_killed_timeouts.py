@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.packs import serialize
+from batchq.core.formats.packs import serialize
 from batchq.job import NewJob
 from tests.support.pools import on_spool
 from tests.support.snippets import time_limits_after
@@ -35,7 +35,7 @@ def test_dead_on_ends_a_job_whose_worker_is_killed(rig):
 
 
 THREADS = """
-from batchq.master import health
+from batchq.master.tasks import health
 
 kill_for = health._kill_for
 health._kill_for = lambda child, *rest: (
@@ -66,7 +66,7 @@ def test_every_job_that_has_timed_out_in_a_killed_worker_ends(rig):
 @pytest.mark.slow
 def test_other_rows_of_a_killed_pack_still_run(rig):
     rig.app("""
-from batchq.master.health import LimitWatch
+from batchq.master.tasks.health import LimitWatch
 
 enforce = LimitWatch._enforce_time
 LimitWatch._enforce_time = lambda self, child, *run: os.path.exists(str(child.pid)) and enforce(self, child, *run)
@@ -86,7 +86,7 @@ def load(jobs):
 
 
 BISECTED = """
-from batchq.master.health import LimitWatch
+from batchq.master.tasks.health import LimitWatch
 
 enforce = LimitWatch._enforce_time
 LimitWatch._enforce_time = lambda self, child, *run: os.path.exists(str(child.pid)) and enforce(self, child, *run)
@@ -119,7 +119,7 @@ def test_killed_batch_call_ends_no_job_of_a_later_call(rig, stuck, dead):
 
 BLOCKED_LOOP = """
 import asyncio
-from batchq.master import health
+from batchq.master.tasks import health
 
 enforce, kill_for = health.LimitWatch._enforce_time, health._kill_for
 health.LimitWatch._enforce_time = lambda self, child, *run: (

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.namespaces import NAMESPACE, can_be_pid_one
 from tests.support.pool_commands import app_on, call, server_of, stays
 from tests.support.pools import on_redis, on_spool

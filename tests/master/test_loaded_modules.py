@@ -35,7 +35,7 @@ def test_master_of_synchronous_handlers_does_not_import_unneeded_modules() -> No
 def test_asyncio_is_imported_before_the_fork_only_for_async_handlers() -> None:
     code = f"""{MASTER}
 from batchq import App
-from batchq.core.config import load
+from batchq.core.settings.config import load
 from batchq.master.application import prepare
 app = App("memory:")
 @app.job

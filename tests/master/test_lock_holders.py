@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.spool.disk import fs, switch_interval
 from batchq.spool.disk.writelock import WriteLock
 from tests.support.pools import on_spool

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from batchq import State
-from batchq.core.workflows import LEFT_MS, WorkflowChange
+from batchq.core.formats.workflows import LEFT_MS, WorkflowChange
 from batchq.features.metrics import store_metrics
 from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed, Released

@@ -10,10 +10,10 @@ from zlib import crc32
 import pytest
 
 from batchq import App
-from batchq.master import old_code
-from batchq.master.old_code import SourceWatch, warn_of_other_pools
 from batchq.master.source_files import SourceFile, read_source_code
-from batchq.master.tasks import Access
+from batchq.master.tasks import old_code
+from batchq.master.tasks.base import Access
+from batchq.master.tasks.old_code import SourceWatch, warn_of_other_pools
 from tests.support.rig import kill
 from tests.support.waiting import DEADLINE_S
 

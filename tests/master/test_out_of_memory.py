@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.system.memory import WORKER_OOM_OFFSET
 from tests.support.rig import Rig
 from tests.support.waiting import until

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from batchq.core.states import State
-from batchq.core.store import PROMOTE_LIMIT
+from batchq.core.formats.states import State
+from batchq.core.storage.store import PROMOTE_LIMIT
 from batchq.job import NewJob, new_id, pack_row
 from tests.support.pool_commands import all_jobs, key, server_of, stays
 from tests.support.pools import on_redis, on_spool

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import batchq
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.system import scoreboard
 from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import Scoreboard

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.pools import on_spool
 from tests.support.rig import Pool, Rig, freeze, is_running, opened
 from tests.support.servers import Server, flavours

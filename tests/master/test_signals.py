@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.master.control import ask
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig, freeze
@@ -139,7 +139,7 @@ def test_sigusr1_logs_the_stacks_of_idle_and_stuck_workers(redis_rig: Rig, handl
 
 def test_responsive_worker_dumps_its_stack_without_a_signal(redis_rig: Rig) -> None:
     """Reading stacks from a signal handler while they change can crash the worker with SIGSEGV."""
-    redis_rig.app(APP + override("batchq.master.stacks", STUCK_S=3600))
+    redis_rig.app(APP + override("batchq.master.tasks.stacks", STUCK_S=3600))
     job = redis_rig.enqueue("listening", 3600)
     pool = redis_rig.start(n=1)
     redis_rig.until_started(job)
@@ -171,7 +171,7 @@ faulthandler.dump_traceback = dump_with_pause
 
 
 def test_stacks_are_complete_if_the_worker_pauses_while_writing_them(redis_rig: Rig) -> None:
-    redis_rig.app(APP + PAUSES_IN_DUMP + override("batchq.master.stacks", STUCK_S=3600))
+    redis_rig.app(APP + PAUSES_IN_DUMP + override("batchq.master.tasks.stacks", STUCK_S=3600))
     job = redis_rig.enqueue("listening", 3600)
     pool = redis_rig.start(n=1)
     redis_rig.until_started(job)

@@ -29,7 +29,7 @@ def test_workers_that_cannot_start_end_the_pool(rig: Rig) -> None:
 @on_spool
 def test_workers_are_published_as_soon_as_they_start(rig: Rig) -> None:
     """Otherwise `batchq workers` would list none until the next periodic report."""
-    rig.app(NOOP + override("batchq.master.maintenance", PUBLISH_S=3600))
+    rig.app(NOOP + override("batchq.master.tasks.maintenance", PUBLISH_S=3600))
     pool = rig.start()
     [report] = rig.until(lambda: [one for one in rig.store.masters() if one["workers"]], "the worker is published")
     assert [worker["pid"] for worker in report["workers"]] == pool.workers()

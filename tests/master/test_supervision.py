@@ -15,7 +15,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from batchq.core.config import Settings
+from batchq.core.settings.config import Settings
 from batchq.worker.recycle import Recycling
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
 from tests.support.snippets import time_limits_after

@@ -8,7 +8,7 @@ import signal
 import pytest
 import redis
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig, kill
 from tests.support.snippets import FULL_PREFETCH, HELD

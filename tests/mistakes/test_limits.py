@@ -6,9 +6,9 @@ import pytest
 
 from batchq import App, ConfigError, Limit
 from batchq.client.overrides import declared_limiters, unused_overrides
-from batchq.core.app_checks import handler_mistakes
-from batchq.core.limits import limiters_for
-from batchq.core.overrides import Override
+from batchq.core.checks.app_checks import handler_mistakes
+from batchq.core.handlers.limits import limiters_for
+from batchq.core.storage.overrides import Override
 
 ADDED_LIMIT = """
 from batchq import App, Limit

@@ -3,7 +3,7 @@
 import pytest
 
 from batchq import App
-from batchq.core.app_checks import handler_mistakes
+from batchq.core.checks.app_checks import handler_mistakes
 
 SENTINEL = "redis+sentinel://127.0.0.1:1/main"
 

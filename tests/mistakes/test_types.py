@@ -13,7 +13,7 @@ from uuid import UUID
 import pytest
 
 from batchq import App, Middleware
-from batchq.core.app_checks import handler_mistakes
+from batchq.core.checks.app_checks import handler_mistakes
 from tests.support.dependencies import require
 from tests.support.logs import reasons
 

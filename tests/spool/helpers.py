@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.spool import SpoolStore
 from tests.support.spools import Q
 

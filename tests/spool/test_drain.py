@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.clock import ManualClock
-from batchq.core.store import Ingested, RetentionPeriods
+from batchq.core.storage.store import Ingested, RetentionPeriods
+from batchq.core.util.clock import ManualClock
 from batchq.errors import StoreFull
 from batchq.job import Completed
 from batchq.spool import SpoolStore, drop, inbox
@@ -109,7 +109,7 @@ def test_crashed_producer_leaves_a_whole_file_or_none(path: Path, point: str) ->
 
 
 def _now_ms() -> int:
-    from batchq.core.clock import SYSTEM
+    from batchq.core.util.clock import SYSTEM
 
     return SYSTEM.now_us() // 1000
 

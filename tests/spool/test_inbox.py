@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.clock import MAX_FIRE_MS, ManualClock
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Ingested
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Ingested
+from batchq.core.util.clock import MAX_FIRE_MS, ManualClock
 from batchq.errors import ConfigError
 from batchq.job import Completed, IdempotencyKey, NewJob, pack_row
 from batchq.spool import SpoolStore, drop, inbox

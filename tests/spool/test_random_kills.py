@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.clock import SYSTEM
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.util.clock import SYSTEM
 from batchq.job import Claim, Completed, IdempotencyKey, Lost, NewJob, Outcome, Released, Retried, pack_error, pack_row
 from batchq.spool import SpoolStore, drop
 from tests.support.spools import check_counters, fork, ingest

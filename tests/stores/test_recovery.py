@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from batchq import App, fixed
-from batchq.core.attempt import RetryOptions
-from batchq.core.clock import monotonic_ns
-from batchq.core.record import summarize
-from batchq.core.states import ResultCode
+from batchq.core.formats.record import summarize
+from batchq.core.formats.states import ResultCode
+from batchq.core.jobs.attempt import RetryOptions
+from batchq.core.util.clock import monotonic_ns
 from batchq.job import Buried, Claim, Completed, Leases, Lost, Released, Retried, pack_row
 from batchq.stores import recovery
 from batchq.stores.recovery import LEASE_EXPIRED, Death, LeaseWatch, RecoverySettings, decide, reap

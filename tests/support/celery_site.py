@@ -25,7 +25,7 @@ project.record_signals(app)
 #: Time limits wait for a task's first note and spare its later attempts. Only a deaf task is killed.
 PATIENT_LIMITS = """
 from batchq.celery.interrupts import Interrupts
-from batchq.master import health
+from batchq.master.tasks import health
 
 enforce, kill, on_soft_limit = health.LimitWatch._enforce_time, health._kill_for, Interrupts._on_soft_limit
 

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import redis
 
-from batchq.core.config import Settings
-from batchq.core.store import Store
+from batchq.core.settings.config import Settings
+from batchq.core.storage.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, pack_error, pack_row
 from batchq.stores.factory import open_store
 from tests.support.forked import run_forked

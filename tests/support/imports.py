@@ -17,9 +17,9 @@ from unittest.mock import patch
 import pytest
 
 from batchq.cli import main
-from batchq.core.config import load
-from batchq.core.states import State
-from batchq.core.store import Store
+from batchq.core.formats.states import State
+from batchq.core.settings.config import load
+from batchq.core.storage.store import Store
 from batchq.features.imports.part import InputRun
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from typing import Any
 
-from batchq.core import history
-from batchq.core.batch import BatchStats
-from batchq.core.checkpoint import Progress, pack_checkpoint
-from batchq.core.states import COUNTED, TOTALS, ResultCode, State, unaccounted
-from batchq.core.store import Store, Waiter
+from batchq.core.formats.batch import BatchStats
+from batchq.core.formats.checkpoint import Progress, pack_checkpoint
+from batchq.core.formats.states import COUNTED, TOTALS, ResultCode, State, unaccounted
+from batchq.core.reporting import history
+from batchq.core.storage.store import Store, Waiter
 from batchq.job import (
     Buried,
     Claim,

@@ -18,7 +18,7 @@ import click
 from batchq import App
 from batchq.cli import main
 from batchq.cli.group import cli
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import Job
 from tests.support.commands import CommandResult
 from tests.support.ledger import Entry

@@ -15,7 +15,7 @@ vars(_module).update({constants!r})
 def time_limits_after(kind: str) -> str:
     """Return app source that postpones each attempt's timeout until its handler has called `note(kind)`."""
     return f"""
-from batchq.master.health import LimitWatch as _Limits
+from batchq.master.tasks.health import LimitWatch as _Limits
 
 _enforce_time = _Limits._enforce_time
 
@@ -51,12 +51,12 @@ ALWAYS_SHORT = override(
 FULL_PREFETCH = ALWAYS_SHORT + override("batchq.worker.sync", OVERRUN_MS=HOUR_MS)
 
 #: The master publishes its status ten times a second.
-FAST_STATUS = override("batchq.master.maintenance", PUBLISH_S=0.1)
+FAST_STATUS = override("batchq.master.tasks.maintenance", PUBLISH_S=0.1)
 
 #: With NO_POLLING_FLAGS, an idle pool checks its store once an hour. A job starts only if its notification arrives.
 NO_POLLING = (
     override("batchq.master.master", TICK_S=3600)
-    + override("batchq.master.commands", REQUEST_POLL_S=3600)
+    + override("batchq.master.tasks.commands", REQUEST_POLL_S=3600)
     + override("batchq.stores.redis.waiting", WAIT_S=3600)
     + """
 import dataclasses

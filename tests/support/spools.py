@@ -13,8 +13,8 @@ import warnings
 from collections.abc import Callable
 from pathlib import Path
 
-from batchq.core.states import unaccounted
-from batchq.core.store import Ingested
+from batchq.core.formats.states import unaccounted
+from batchq.core.storage.store import Ingested
 from batchq.job import Claim, NewJob, new_id, pack_row
 from batchq.spool import SpoolStore
 from batchq.spool.drain import DatabaseDrain

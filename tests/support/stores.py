@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from batchq.core.clock import ManualClock
-from batchq.core.store import RetentionPeriods, Store
+from batchq.core.storage.store import RetentionPeriods, Store
+from batchq.core.util.clock import ManualClock
 from batchq.errors import StoreFull
 from batchq.spool import SpoolStore
 from batchq.spool.engine.store import SqlStore

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from batchq.core.config import default_spool
+from batchq.core.settings.config import default_spool
 from tests.support import shell
 from tests.support.commands import environment
 
@@ -24,7 +24,7 @@ def test_settings_and_proxies_are_removed(monkeypatch):
 
 @pytest.mark.process
 def test_default_spool_is_temporary_also_in_programs():
-    program = "from batchq.core.config import default_spool; print(default_spool(), end='')"
+    program = "from batchq.core.settings.config import default_spool; print(default_spool(), end='')"
     found = subprocess.check_output([sys.executable, "-c", program], env=environment(), text=True)
     assert found == str(default_spool())
     assert default_spool().parent.name.startswith("batchq-default-")

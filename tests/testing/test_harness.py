@@ -10,7 +10,7 @@ import pytest
 
 from batchq import Dead, Retry, Snooze, current_job, fixed
 from batchq.app import App
-from batchq.core.states import ResultCode, State, unaccounted
+from batchq.core.formats.states import ResultCode, State, unaccounted
 from batchq.errors import BatchqError, ConfigError
 from batchq.job import Buried, Completed, Job, Retried, Snoozed
 from batchq.testing import Harness

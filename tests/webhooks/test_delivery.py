@@ -12,8 +12,8 @@ from email.utils import format_datetime
 import pytest
 
 from batchq import App, Breaker
-from batchq.core.durations import retry_after_s
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.util.durations import retry_after_s
 from batchq.ingress.signatures import verify_standard
 from batchq.webhooks import Blocked, host_of, register
 from batchq.webhooks.guard import Guard, check_url, is_public

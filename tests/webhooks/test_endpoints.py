@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 import pytest
 
 from batchq import App, Breaker, Limit, current_job
-from batchq.core.masking import mask_job
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.reporting.masking import mask_job
 from batchq.errors import ConfigError
 from batchq.ingress.signatures import verify_standard
 from batchq.webhooks import endpoint_of, host_of, register, resend_failed

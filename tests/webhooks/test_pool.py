@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.pools import url_of
 from tests.support.receiver import Receiver
 from tests.support.rig import Rig, opened

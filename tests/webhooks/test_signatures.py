@@ -7,7 +7,7 @@ import hmac
 
 import pytest
 
-from batchq.core.signatures import sign_standard, standard_key
+from batchq.core.util.signatures import sign_standard, standard_key
 from batchq.errors import ConfigError
 from batchq.ingress.signatures import PROVIDERS, BadSignature, verify_standard
 

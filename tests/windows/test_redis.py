@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from batchq import App
-from batchq.core.config import state_folder
+from batchq.core.settings.config import state_folder
 from tests.support.servers import free_port
 from tests.support.waiting import DEADLINE_S, until
 

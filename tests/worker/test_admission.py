@@ -7,9 +7,9 @@ from collections import deque
 import pytest
 
 from batchq import App
-from batchq.core.attempt import Prepared
-from batchq.core.config import Settings
-from batchq.core.record import stamp_row
+from batchq.core.formats.record import stamp_row
+from batchq.core.jobs.attempt import Prepared
+from batchq.core.settings.config import Settings
 from batchq.job import Claim, NewJob, Retried, new_id, pack_row
 from batchq.stores.memory import MemoryStore
 from batchq.worker.admission import admit, portion, widen

@@ -11,9 +11,9 @@ import orjson
 import pytest
 
 from batchq import App, BatchJob, ConfigError, Dead, Retry, Snooze, State
-from batchq.core.config import Settings
-from batchq.core.pool_checks import check_pool
-from batchq.core.record import stamp_row
+from batchq.core.checks.pool_checks import check_pool
+from batchq.core.formats.record import stamp_row
+from batchq.core.settings.config import Settings
 from batchq.job import Claim, pack_row
 from batchq.testing import Harness, Ran
 from batchq.worker.batched import gather

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
 

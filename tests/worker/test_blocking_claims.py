@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from batchq.core.states import ResultCode, State
-from batchq.core.store import ClaimRequest
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import ClaimRequest
 from batchq.job import Claims, Completed
 from batchq.stores.redis import waiting
 from batchq.stores.redis.store import RedisStore

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import Released
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig, freeze, is_running

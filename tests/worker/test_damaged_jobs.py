@@ -3,7 +3,7 @@
 import pytest
 import redis
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import NewJob
 
 APP = """

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.worker.dead_calls import MAX_HOOK_TRIES
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig

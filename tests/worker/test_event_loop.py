@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.pools import on_spool
 from tests.support.rig import Rig
 

@@ -7,7 +7,7 @@ import re
 import signal
 import sys
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import Job
 from tests.support.pool_commands import all_jobs, app_on, call
 from tests.support.pools import on_redis, on_spool

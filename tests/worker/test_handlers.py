@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from batchq import App
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.pools import on_spool
 from tests.support.rig import Rig, is_running
 from tests.support.waiting import DEADLINE_S

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from batchq.core.record import with_policy
+from batchq.core.formats.record import with_policy
 from batchq.job import NewJob, pack_row
 from tests.support.pools import on_redis
 from tests.support.rig import freeze

@@ -3,7 +3,7 @@
 import pytest
 
 from batchq import App
-from batchq.core.record import stamp_row
+from batchq.core.formats.record import stamp_row
 from batchq.job import Claim, NewJob, Snoozed, pack_row
 from batchq.worker.parking import Parking
 from batchq.worker.runner import Runner

@@ -6,7 +6,7 @@ from bisect import bisect_left
 import pytest
 
 from batchq import App
-from batchq.core.clock import ManualClock
+from batchq.core.util.clock import ManualClock
 from batchq.stores.memory import MemoryStore
 from batchq.system.scoreboard import Scoreboard
 from batchq.worker.prefetch import Prefetch

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
 from tests.support.snippets import override

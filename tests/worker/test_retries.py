@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from batchq.backoff import exponential, full_jitter
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.errors import ConfigError
 from tests.support.pool_commands import all_jobs, app_on, call, gaps_s, key, server_of
 from tests.support.pools import on_redis, on_spool

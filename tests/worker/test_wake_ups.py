@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.system.scoreboard import IDLE, Scoreboard
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig, freeze

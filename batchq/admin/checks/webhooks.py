@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from batchq.admin.checks.inspection import Inspection
-from batchq.core.finding import Finding
+from batchq.core.handlers.finding import Finding
 
 
 def few_slots(inspection: Inspection) -> Iterator[Finding]:

@@ -15,7 +15,7 @@ from batchq.cli.demo.plan import NOISY_JOBS, QUIET_TENANTS, Kind, Plan
 from batchq.cli.demo.pool import PoolExit
 from batchq.cli.demo.receiver import Seen
 from batchq.cli.demo.work import ATTEMPTS, TABLE
-from batchq.core.states import State, unaccounted
+from batchq.core.formats.states import State, unaccounted
 from batchq.job import Job
 
 #: The totals that are shown, in their order.

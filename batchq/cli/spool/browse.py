@@ -12,7 +12,7 @@ from batchq.cli.exits import DONE, FAILED, flush, print_error
 from batchq.cli.output import Column, OutputTable, clean, json_line, span, write
 from batchq.cli.params import STATES, configured, takes_json, takes_spool
 from batchq.client.jobs import find_job
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.errors import ConfigError, SpoolError, StoreUnavailable
 from batchq.job import Job
 from batchq.spool import SpoolStore

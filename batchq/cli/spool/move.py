@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import closing
 
 from batchq.cli.exits import say
-from batchq.core.json import orjson
-from batchq.core.store import RetentionPeriods, Store
+from batchq.core.storage.store import RetentionPeriods, Store
+from batchq.core.util.json import orjson
 from batchq.errors import SpoolError
 from batchq.features.imports.state import import_id
 from batchq.features.schedules.stored import transfer, transfer_declared

@@ -6,7 +6,7 @@ Only such jobs need SQLite, so their module is imported when some are found.
 from __future__ import annotations
 
 from batchq.cli.exits import say
-from batchq.core.text import plural
+from batchq.core.util.text import plural
 from batchq.errors import BatchqError, StoreUnavailable
 from batchq.spool.inbox_format import address_of
 from batchq.stores.fallback.left_behind import OTHERS_REMEDY, OfflineJobs, offline_jobs

@@ -11,7 +11,7 @@ import click
 from batchq.cli.exits import DONE, FAILED, OutputFailed, flush, say
 from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import configured, takes_json, takes_spool
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.errors import StoreUnavailable
 from batchq.spool import inbox
 from batchq.spool.disk import fs

@@ -21,8 +21,8 @@ from batchq.app import App
 from batchq.cli.top.draw import View, screen, selected_group
 from batchq.client import orphans
 from batchq.client.changes import Action
-from batchq.core.clock import SYSTEM
-from batchq.core.store import Store
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import SYSTEM
 from batchq.features.outbox.queries import BRIEF_TIMEOUT_S, read_outboxes
 
 #: The longest time between redraws, which keeps timers current, and the polling interval for keys and resizes.

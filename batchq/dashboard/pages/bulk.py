@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
-from batchq.core.masking import MASK, has_masked_keys, is_secret_name, mask, mask_passwords
+from batchq.core.reporting.masking import MASK, has_masked_keys, is_secret_name, mask, mask_passwords
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of

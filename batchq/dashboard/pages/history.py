@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from batchq.core.masking import mask_text
-from batchq.core.run import OUTCOMES
+from batchq.core.reporting.masking import mask_text
+from batchq.core.reporting.run import OUTCOMES
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.redaction import job_of
 from batchq.dashboard.suggestions import suggestions

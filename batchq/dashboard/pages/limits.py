@@ -11,8 +11,8 @@ from starlette.exceptions import HTTPException
 from batchq.admin import herd
 from batchq.admin.overview import list_limiters, urgency
 from batchq.backoff import exponential, fixed, full_jitter
-from batchq.core.gates import GateState, Limiter
-from batchq.core.masking import mask_text
+from batchq.core.reporting.masking import mask_text
+from batchq.core.storage.gates import GateState, Limiter
 from batchq.dashboard import charts
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.redaction import HIDDEN

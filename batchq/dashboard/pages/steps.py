@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from batchq.admin.timeline import Timeline, describe_cancellation
-from batchq.core.masking import mask_text
-from batchq.core.states import State
-from batchq.core.steps import child_of
+from batchq.core.formats.states import State
+from batchq.core.formats.steps import child_of
+from batchq.core.reporting.masking import mask_text
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.features.steps.queries import renamed_wait_hint, view_steps
 from batchq.job import Job

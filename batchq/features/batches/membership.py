@@ -6,8 +6,8 @@ from collections.abc import Collection
 from contextvars import ContextVar, copy_context
 
 from batchq.context import batch_call_jobs, job_in
-from batchq.core.chunks import chunked
-from batchq.core.store import Store
+from batchq.core.storage.chunks import chunked
+from batchq.core.storage.store import Store
 
 #: The ids of the running jobs and of their batches. A batch handler may ask once for each of its jobs.
 _known: ContextVar[tuple[list[str], Collection[object]] | None] = ContextVar("batchq.own_batches", default=None)

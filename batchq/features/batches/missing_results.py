@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from batchq import log
-from batchq.core.batch import BatchStats
-from batchq.core.durations import DAY, HOUR
-from batchq.core.store import Store
+from batchq.core.formats.batch import BatchStats
+from batchq.core.storage.store import Store
+from batchq.core.util.durations import DAY, HOUR
 
 
 def describe_missing(store: Store, batches: Sequence[BatchStats], found: int) -> str:

@@ -16,8 +16,8 @@ from functools import partial
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
 
-from batchq.core.json import orjson
-from batchq.core.store import Store
+from batchq.core.storage.store import Store
+from batchq.core.util.json import orjson
 from batchq.errors import StoreFull
 from batchq.features.history.samples import Ring
 from batchq.system.meters import BOUNDS_NS, ENDS, OTHER, Counts, Meters

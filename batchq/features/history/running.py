@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from batchq.core.checkpoint import parse_logs
-from batchq.core.states import State
-from batchq.core.store import Store
+from batchq.core.formats.checkpoint import parse_logs
+from batchq.core.formats.states import State
+from batchq.core.storage.store import Store
 from batchq.job import Job
 from batchq.stores.lists import SharedLists
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
 
-from batchq.core.store import Store, is_outage
+from batchq.core.storage.store import Store, is_outage
 from batchq.errors import InternalError, StoreDenied, StoreError
 from batchq.job import QueueStats
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.features.history import handlers
 from batchq.features.history.samples import HOUR, QueueSampler, Work
-from batchq.master.tasks import Access, Sliced
+from batchq.master.tasks.base import Access, Sliced
 from batchq.system.meters import OTHER, Counts, Meters
 
 HANDLERS_S = 10.0

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from batchq.client.producer import Producer
-from batchq.core.batch import BatchStats
+from batchq.core.formats.batch import BatchStats
 from batchq.errors import QueueFull, Snooze
 from batchq.features.imports.starvation import Starvation
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from batchq.core.cells import is_null
+from batchq.core.values.cells import is_null
 from batchq.features.imports.opener import Input
 from batchq.features.imports.readers.exclusion import Rule
 from batchq.features.imports.readers.rows import RAW_MAX, Row, UnreadableRow, shorten

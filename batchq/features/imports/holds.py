@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from batchq.core.envelope import NO_AMBIENT
-from batchq.core.json import orjson
-from batchq.core.policy import Policy, check_label
+from batchq.core.handlers.policy import Policy, check_label
+from batchq.core.jobs.envelope import NO_AMBIENT
+from batchq.core.util.json import orjson
 from batchq.features.imports.build import JobTerms
 from batchq.features.imports.conversion import Invalid
 from batchq.features.imports.corrections.values import CellReader

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from batchq.core.states import ResultCode
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import Store
 from batchq.features.imports.reports.queries import ImportRecord, ImportStats, list_imports
 from batchq.job import NewJob, Results
 

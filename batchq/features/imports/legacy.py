@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from batchq.core.arity import Arity, signature_of
-from batchq.core.options import ORDER_FIELDS
-from batchq.core.registry import HandlerSpec
+from batchq.core.handlers.options import ORDER_FIELDS
+from batchq.core.handlers.registry import HandlerSpec
+from batchq.core.values.arity import Arity, signature_of
 from batchq.features.imports.build import Build, Placed
 from batchq.features.imports.parameters import arity_of
 

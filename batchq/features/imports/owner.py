@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from batchq.core.json import orjson
-from batchq.core.packs import FILE_KEY, LINE_KEY
-from batchq.core.payload import pack, plain_message
-from batchq.core.policy import check_label
+from batchq.core.formats.packs import FILE_KEY, LINE_KEY
+from batchq.core.formats.payload import pack, plain_message
+from batchq.core.handlers.policy import check_label
+from batchq.core.util.json import orjson
 from batchq.errors import ConfigError
 
 #: Metadata is added after a chunk is cut, and the chunk must then still fit MAX_KEYED_BYTES.

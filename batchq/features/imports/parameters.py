@@ -11,9 +11,9 @@ from contextlib import AsyncContextDecorator, ContextDecorator
 from inspect import Parameter, Signature, unwrap
 from typing import Any, NamedTuple
 
-from batchq.core.arity import Arity, is_decorated, signature_of
-from batchq.core.functions import awaited
-from batchq.core.registry import HandlerSpec
+from batchq.core.handlers.registry import HandlerSpec
+from batchq.core.util.functions import awaited
+from batchq.core.values.arity import Arity, is_decorated, signature_of
 from batchq.features.imports.annotations import allowed_classes, may_be_structure
 
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)

@@ -6,7 +6,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from batchq.core.cells import Numbers, Regional
+from batchq.core.values.cells import Numbers, Regional
 from batchq.features.imports.annotations import CONVERTED, RESOLVED
 from batchq.features.imports.readers.kinds import Kind
 from batchq.features.imports.request import Options

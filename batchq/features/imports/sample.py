@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from batchq.core.json import orjson
-from batchq.core.record import handler_name
-from batchq.core.store import MAX_JOBS
+from batchq.core.formats.record import handler_name
+from batchq.core.storage.store import MAX_JOBS
+from batchq.core.util.json import orjson
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build, Placed
 from batchq.features.imports.readers.opened import Opened

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from functools import partial
 
 from batchq.client.producer import Producer
-from batchq.core.finding import Finding
-from batchq.core.text import plural, span
+from batchq.core.handlers.finding import Finding
+from batchq.core.util.text import plural, span
 from batchq.features.outbox import tables_of
 from batchq.features.outbox.location import LocatedTable
 from batchq.features.outbox.queries import STALE_MS, OutboxStatus, age_ms, read_outboxes

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from batchq.client.producer import Producer
-from batchq.core.clock import SYSTEM, monotonic
+from batchq.core.util.clock import SYSTEM, monotonic
 from batchq.features.outbox import tables_of
 from batchq.features.outbox.location import TIMEOUT_S, LocatedTable, result_of, start_query
 from batchq.features.outbox.sender import describe

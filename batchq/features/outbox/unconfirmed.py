@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from batchq.core.clock import monotonic
-from batchq.core.store import Store
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import monotonic
 from batchq.features.outbox.relay import PAGE_ROWS, Transfer
 from batchq.features.outbox.table import OutboxTable
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
-from batchq.core.batch import map_id_prefix
+from batchq.core.formats.batch import map_id_prefix
 from batchq.errors import ConfigError
 from batchq.features.parallel.definitions import Receiver, Sender
 from batchq.features.parallel.pickles import WriteError, writing_to

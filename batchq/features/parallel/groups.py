@@ -16,9 +16,9 @@ from time import monotonic, monotonic_ns
 
 from batchq.client.failures import JobDead
 from batchq.client.producer import Producer
-from batchq.core.batch import map_id_prefix
-from batchq.core.record import pack_row
-from batchq.core.states import State
+from batchq.core.formats.batch import map_id_prefix
+from batchq.core.formats.record import pack_row
+from batchq.core.formats.states import State
 from batchq.features.batches.mapping import AHEAD_S, JOBS_PER_SLOT, MAX_IN_FLIGHT, POLL_S
 from batchq.features.parallel.journal import NOTICE, GroupRunner, Item, Journal
 from batchq.features.parallel.pickles import WriteError, discard, writing_to

@@ -9,7 +9,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq.app import App
-from batchq.core.durations import Duration
+from batchq.core.util.durations import Duration
 from batchq.features.parallel.journal import GroupRunner
 from batchq.integrations import multiprocessing
 from batchq.master.local_pool import LocalPool

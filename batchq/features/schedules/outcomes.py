@@ -13,11 +13,11 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from batchq import log
-from batchq.core.json import orjson
-from batchq.core.record import MAX_DISPLAY_MS
-from batchq.core.schedule import STORED_PREFIX, ScheduleChange, ScheduleRecord, scheduled_run, tick_job_id
-from batchq.core.states import ResultCode
-from batchq.core.store import Store
+from batchq.core.formats.record import MAX_DISPLAY_MS
+from batchq.core.formats.schedule import STORED_PREFIX, ScheduleChange, ScheduleRecord, scheduled_run, tick_job_id
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import Store
+from batchq.core.util.json import orjson
 from batchq.errors import InternalError, StoreError
 from batchq.features.schedules import stored
 from batchq.job import Buried, Completed, Lost, Outcome, Retried, Snoozed

@@ -6,8 +6,8 @@ import re
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise, takewhile
 
-from batchq.core.scalars import plain_scalar
-from batchq.core.timing import ALIASES, Timing, zone_of
+from batchq.core.util.scalars import plain_scalar
+from batchq.core.util.timing import ALIASES, Timing, zone_of
 from batchq.errors import ConfigError, InvalidSchedule, milliseconds
 
 MAX_CRON, MAX_TIMEZONE = 200, 64

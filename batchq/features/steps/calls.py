@@ -12,10 +12,10 @@ from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
-from batchq.core.clock import SYSTEM
-from batchq.core.durations import Duration
-from batchq.core.options import fire_ms_of
-from batchq.core.steps import NEVER_MS
+from batchq.core.formats.steps import NEVER_MS
+from batchq.core.handlers.options import fire_ms_of
+from batchq.core.util.clock import SYSTEM
+from batchq.core.util.durations import Duration
 from batchq.errors import ConfigError, milliseconds
 from batchq.features.steps.journal import StepKey
 from batchq.features.steps.saving import Misuse

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq import log
 from batchq.client.failures import JobDead
-from batchq.core.attempt import Prepared
-from batchq.core.json import orjson
-from batchq.core.states import ResultCode, State
-from batchq.core.steps import NewSignal, child_of, child_signal, pack_entry
-from batchq.core.store import Store
-from batchq.core.workflows import child_batch
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.formats.steps import NewSignal, child_of, child_signal, pack_entry
+from batchq.core.formats.workflows import child_batch
+from batchq.core.jobs.attempt import Prepared
+from batchq.core.storage.store import Store
+from batchq.core.util.json import orjson
 from batchq.features.steps.journal import Journal, SavedStep
 from batchq.features.workflows.events import events_for
 from batchq.job import Job, NewJob, random_name

@@ -22,8 +22,8 @@ from typing import Any
 
 from batchq import log
 from batchq.context import job_in
-from batchq.core.attempt import Prepared
-from batchq.core.steps import running_step
+from batchq.core.formats.steps import running_step
+from batchq.core.jobs.attempt import Prepared
 from batchq.errors import Yielded
 from batchq.features.steps.cancel_scopes import is_scope_cancelled
 from batchq.features.steps.saving import CannotContinue

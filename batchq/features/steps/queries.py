@@ -5,11 +5,11 @@ from __future__ import annotations
 import shlex
 from typing import NamedTuple
 
-from batchq.core.json import orjson
-from batchq.core.masking import mask_text
-from batchq.core.states import State
-from batchq.core.steps import child_of, pack_entry
-from batchq.core.store import Store
+from batchq.core.formats.states import State
+from batchq.core.formats.steps import child_of, pack_entry
+from batchq.core.reporting.masking import mask_text
+from batchq.core.storage.store import Store
+from batchq.core.util.json import orjson
 from batchq.errors import ConfigError
 from batchq.features.steps.journal import Journal, SavedStep, Signal
 from batchq.job import Job

@@ -14,8 +14,8 @@ from types import FrameType
 from typing import Any
 
 from batchq.context import job_in
-from batchq.core.attempt import Prepared
-from batchq.core.steps import running_step
+from batchq.core.formats.steps import running_step
+from batchq.core.jobs.attempt import Prepared
 from batchq.worker.cpu import timed
 
 Task = asyncio.Task[Any]

@@ -12,7 +12,7 @@ from typing import Any
 
 from batchq import log
 from batchq.context import job_in
-from batchq.core.attempt import Prepared
+from batchq.core.jobs.attempt import Prepared
 from batchq.features.steps.tasks import Task, add_with_parents, awaited_by, awaited_lock, context_of
 
 #: How often a held task checks whether a compensation needs its lock.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from batchq.core.chunks import chunked
-from batchq.core.json import orjson
-from batchq.core.workflows import FAN_OUT
+from batchq.core.formats.workflows import FAN_OUT
+from batchq.core.storage.chunks import chunked
+from batchq.core.util.json import orjson
 from batchq.features.workflows.fields import (
     ADDED_BY,
     NODE,

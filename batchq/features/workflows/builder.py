@@ -10,11 +10,11 @@ from batchq.client.failures import ResultGone
 from batchq.client.polling import ResultPoller
 from batchq.client.producer import Producer
 from batchq.context import current_job, workflow_attempt
-from batchq.core.attempt import NO_RESULT
-from batchq.core.json import orjson
-from batchq.core.record import with_fields
-from batchq.core.registry import Duration
-from batchq.core.workflows import FAN_OUT, IS_CHILD, RESULT_UNUSED
+from batchq.core.formats.record import with_fields
+from batchq.core.formats.workflows import FAN_OUT, IS_CHILD, RESULT_UNUSED
+from batchq.core.handlers.registry import Duration
+from batchq.core.jobs.attempt import NO_RESULT
+from batchq.core.util.json import orjson
 from batchq.errors import ConfigError
 from batchq.features.workflows.record import MAX_DATA_BYTES, MAX_EDGES, MAX_STEPS, NewStep, Shape, Template, indexes_in
 from batchq.features.workflows.submitted import Submitted

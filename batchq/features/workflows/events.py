@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from batchq.core.workflows import POLL_LIMIT, EventEntry, WorkflowStore
+from batchq.core.formats.workflows import POLL_LIMIT, EventEntry, WorkflowStore
 from batchq.errors import StoreCorrupt
 
 

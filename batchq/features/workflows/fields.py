@@ -1,6 +1,6 @@
 """The names of the fields in a workflow's record. Their values are JSON, and `record` defines their types.
 
-`batchq.core.workflows` has VERSION and HEADER, which the queue also reads.
+`batchq.core.formats.workflows` has VERSION and HEADER, which the queue also reads.
 """
 
 from typing import Final

@@ -11,12 +11,12 @@ from typing import Any
 
 from batchq.client.diagnosis import SAMPLE_SIZE
 from batchq.client.jobs import queues_of
-from batchq.core.json import orjson
-from batchq.core.record import summarize
-from batchq.core.selection import Outline
-from batchq.core.states import State
-from batchq.core.store import MAX_JOBS, Store
-from batchq.core.workflows import STEP_BATCH
+from batchq.core.formats.record import summarize
+from batchq.core.formats.states import State
+from batchq.core.formats.workflows import STEP_BATCH
+from batchq.core.reporting.selection import Outline
+from batchq.core.storage.store import MAX_JOBS, Store
+from batchq.core.util.json import orjson
 from batchq.features.workflows import driver, keys
 from batchq.features.workflows.fields import (
     ADDED_BY,

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from functools import partial
 from math import inf
 
-from batchq.core.clock import monotonic
-from batchq.core.workflows import LEFT_MS
+from batchq.core.formats.workflows import LEFT_MS
+from batchq.core.util.clock import monotonic
 from batchq.features.workflows.forwarder import forward
-from batchq.master.tasks import SLICE_S, Access, Task
+from batchq.master.tasks.base import SLICE_S, Access, Task
 
 
 class WorkflowEvents(Task):

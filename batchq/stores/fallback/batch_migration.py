@@ -6,7 +6,7 @@ only after the last of them has left the spool, so that its callbacks cannot run
 
 from __future__ import annotations
 
-from batchq.core.json import orjson
+from batchq.core.util.json import orjson
 from batchq.spool import SpoolStore
 from batchq.stores.redis.store import RedisStore
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import islice
 
 from batchq import log
-from batchq.core.clock import Clock
+from batchq.core.util.clock import Clock
 from batchq.errors import StoreFull
 from batchq.spool.disk import fs
 from batchq.spool.disk.folder import SMALL, Folder, may_have

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from math import inf
 
 from batchq import log
-from batchq.core.clock import monotonic
-from batchq.core.store import NotConfirmed
+from batchq.core.storage.store import NotConfirmed
+from batchq.core.util.clock import monotonic
 from batchq.errors import QueueUnavailable
 from batchq.stores.redis.durability import PAUSE_S, PROBE_S, Confirmation, check_same_primary, queues_by_node
 from batchq.stores.redis.transport.connector import Connector

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from batchq.core.json import orjson
-from batchq.core.record import HEAD_BYTES, may_have_steps, outline
-from batchq.core.selection import Outline, new_outline
-from batchq.core.states import State
+from batchq.core.formats.record import HEAD_BYTES, may_have_steps, outline
+from batchq.core.formats.states import State
+from batchq.core.reporting.selection import Outline, new_outline
+from batchq.core.util.json import orjson
 from batchq.stores.redis.executor import Reply
 from batchq.stores.redis.notes import read_error
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from batchq.core.monitor import PRIVATE_SUFFIX
+from batchq.core.storage.monitor import PRIVATE_SUFFIX
 from batchq.errors import ConfigError, StoreCorrupt
 from batchq.stores.redis import codec
 from batchq.stores.redis.base import RedisBase

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from batchq.core.chunks import chunked
-from batchq.core.states import TOTALS
+from batchq.core.formats.states import TOTALS
+from batchq.core.storage.chunks import chunked
 from batchq.stores.redis import codec
 from batchq.stores.redis.reads import RedisReads
 from batchq.stores.redis.scripts import QUEUE_KEYS, type_probe

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.chunks import chunked
-from batchq.core.record import MAX_DISPLAY_MS
-from batchq.core.schedule import MISSING, Changed, ScheduleChange
-from batchq.core.states import ResultCode
+from batchq.core.formats.record import MAX_DISPLAY_MS
+from batchq.core.formats.schedule import MISSING, Changed, ScheduleChange
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.chunks import chunked
 from batchq.stores.redis import codec
 from batchq.stores.redis.reads import RedisReads
 from batchq.stores.redis.scripts import Arg

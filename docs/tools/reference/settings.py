@@ -3,7 +3,7 @@
 import re
 from itertools import groupby
 
-from batchq.core.config import Rule, Settings, rules, standard_name
+from batchq.core.settings.config import Rule, Settings, rules, standard_name
 from docs.tools.reference.markdown import escape, table
 
 INTRODUCTION = """\

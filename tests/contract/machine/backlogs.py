@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from batchq.core.gates import LimiterSpec
+from batchq.core.storage.gates import LimiterSpec
 from batchq.job import Retried
 from tests.contract.machine.simulation import MAX_ATTEMPTS, MAX_CRASHES, OPERATIONS, Simulation
 from tests.support.operations import Q

@@ -3,10 +3,10 @@
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from batchq.core.envelope import JobBuilder
-from batchq.core.gates import LimiterSpec
-from batchq.core.options import JobOptions, call_options, check_options, check_use
-from batchq.core.record import as_step
+from batchq.core.formats.record import as_step
+from batchq.core.handlers.options import JobOptions, call_options, check_options, check_use
+from batchq.core.jobs.envelope import JobBuilder
+from batchq.core.storage.gates import LimiterSpec
 from batchq.errors import ConfigError
 from batchq.job import NewJob
 

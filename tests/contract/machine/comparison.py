@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from batchq.core.states import COUNTED, TOTALS, unaccounted
+from batchq.core.formats.states import COUNTED, TOTALS, unaccounted
 from tests.contract.machine.limiters import IDLE
 from tests.contract.machine.turns import lines_of
 from tests.support.operations import Q, pages

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from dataclasses import dataclass
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.contract.machine.calls import DEBOUNCED_KEY, EXCLUSIVE_KEY, Call
 
 

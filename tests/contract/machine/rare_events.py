@@ -1,6 +1,6 @@
 """Scripts for the results that few random runs reach. They run under the same model and checks."""
 
-from batchq.core.gates import LimiterSpec
+from batchq.core.storage.gates import LimiterSpec
 from batchq.job import IdempotencyKey, Retried
 from tests.contract.machine.calls import DEBOUNCED_KEY, Call, build_job
 from tests.contract.machine.simulation import BATCH_LEASE_MS, MAX_CRASHES, MAX_PENDING, WORKERS, Simulation

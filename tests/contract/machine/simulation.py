@@ -4,13 +4,13 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 
-from batchq.core.batch import NewBatch
-from batchq.core.checkpoint import pack_checkpoint
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.record import callback_start, features_of, new_job_handler, pack_row, parse_row
-from batchq.core.schedule import ScheduleChange
-from batchq.core.states import COUNTED, State
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.checkpoint import pack_checkpoint
+from batchq.core.formats.record import callback_start, features_of, new_job_handler, pack_row, parse_row
+from batchq.core.formats.schedule import ScheduleChange
+from batchq.core.formats.states import COUNTED, State
+from batchq.core.storage.gates import Admission, LimiterSpec
+from batchq.core.storage.store import RetentionPeriods
 from batchq.errors import ConfigError, QueueFull, StoreFull
 from batchq.job import Buried, Claim, Completed, Edit, IdempotencyKey, Lost, Released, Retried, Snoozed, pack_error
 from batchq.stores.maintenance import sweep

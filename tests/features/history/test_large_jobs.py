@@ -3,8 +3,8 @@
 import pytest
 
 from batchq import App
-from batchq.core import history
-from batchq.core.record import pack_row, stamp_row, with_policy
+from batchq.core.formats.record import pack_row, stamp_row, with_policy
+from batchq.core.reporting import history
 from batchq.job import Claim
 from batchq.worker.runner import Runner
 

@@ -7,10 +7,10 @@ import orjson
 import pytest
 
 from batchq import App, Dead
-from batchq.core.history import ChunkName
-from batchq.core.masking import HIDDEN_KEY
-from batchq.core.states import State
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import State
+from batchq.core.reporting.history import ChunkName
+from batchq.core.reporting.masking import HIDDEN_KEY
+from batchq.core.storage.store import RetentionPeriods
 from batchq.errors import StoreUnavailable
 from batchq.features.history.queries import RunFilter, find
 from batchq.job import Completed, NewJob, pack_row

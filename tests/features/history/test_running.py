@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from batchq import App
-from batchq.core.checkpoint import pack_checkpoint
+from batchq.core.formats.checkpoint import pack_checkpoint
 from batchq.features.history.running import running_attempt
 from batchq.job import Released
 from tests.support.dashboard import connect
@@ -14,7 +14,7 @@ from tests.support.waiting import until
 
 APP = """
 import asyncio
-from batchq.master import maintenance
+from batchq.master.tasks import maintenance
 from batchq.worker import live_logs
 live_logs.INTERVAL_S = maintenance.PUBLISH_S = 0.1
 

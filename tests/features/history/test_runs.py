@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 import pytest
 
 from batchq import App, ConfigError, Snooze, current_job, fixed
-from batchq.core.excerpts import excerpt
-from batchq.core.json import orjson
+from batchq.core.reporting.excerpts import excerpt
+from batchq.core.util.json import orjson
 from batchq.features.history.queries import RunFilter, find
 from batchq.job import NewJob, pack_row
 from batchq.worker.cpu import CpuClock, timed

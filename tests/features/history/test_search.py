@@ -3,8 +3,8 @@
 import pytest
 
 from batchq import App, ConfigError, Selection
-from batchq.core import history
-from batchq.core.text_search import as_json, fold_case, whole_word
+from batchq.core.reporting import history
+from batchq.core.reporting.text_search import as_json, fold_case, whole_word
 from batchq.features.history.queries import RunFilter, find
 
 

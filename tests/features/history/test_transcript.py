@@ -3,7 +3,7 @@
 import pytest
 from tqdm import tqdm
 
-from batchq.core.transcript import MAX_BARS, Transcript
+from batchq.core.reporting.transcript import MAX_BARS, Transcript
 
 
 class Stream:

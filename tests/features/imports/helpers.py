@@ -7,7 +7,7 @@ from typing import Any
 
 import redis
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import Buried, Completed, pack_error
 
 APP = """

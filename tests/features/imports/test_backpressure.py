@@ -4,7 +4,7 @@ import pytest
 
 from batchq import App
 from batchq.context import CurrentJob
-from batchq.core.gates import Admission, LimiterSpec
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.job import Completed, NewJob, Retried, new_id, pack_error, pack_row
 from batchq.worker.runner import Runner
 from tests.support.imports import interrupt, on

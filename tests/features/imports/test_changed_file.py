@@ -7,8 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from batchq import App
-from batchq.core.states import State
-from batchq.core.steps import NewSteps, pack_step
+from batchq.core.formats.states import State
+from batchq.core.formats.steps import NewSteps, pack_step
 from batchq.features.imports.corrections.correction import Correction
 from batchq.features.imports.part import InputRun
 from batchq.job import Retried, pack_error

@@ -15,7 +15,7 @@ from contextlib import suppress
 import pytest
 
 from batchq import App, ImportStopped, StoreError
-from batchq.core.chunks import chunked
+from batchq.core.storage.chunks import chunked
 from batchq.features.imports.readers import source
 from batchq.features.imports.reports import tracker
 from batchq.job import Retried

@@ -16,8 +16,8 @@ import openpyxl
 import pytest
 
 from batchq import App
-from batchq.core.chunks import chunked
-from batchq.core.states import State
+from batchq.core.formats.states import State
+from batchq.core.storage.chunks import chunked
 from batchq.features.imports.part import InputRun
 from batchq.features.imports.reports.queries import find_import
 from batchq.features.imports.reports.tables import failed_table

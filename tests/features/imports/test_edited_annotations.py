@@ -6,7 +6,7 @@ from decimal import Decimal
 import pytest
 
 from batchq import ImportRefused, Retry, Snooze
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from tests.features.imports.converting import Color, Shop
 from tests.features.imports.helpers import purge
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.states import State
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import State
 from batchq.job import NewJob, pack_row
 from tests.features.imports.helpers import APP, ndjson
 from tests.support.imports import ImportFolder

@@ -7,7 +7,7 @@ import stat
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.support.imports import ImportFolder
 
 #: File name -> (number of jobs, rejected lines, exit code).

@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from batchq.cli.import_.progress import Lines
-from batchq.core.chunks import chunked
+from batchq.core.storage.chunks import chunked
 from batchq.features.imports.part import InputRun
 from tests.features.imports.helpers import lose_data, work
 from tests.support.imports import interrupt, on

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from batchq import App
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from tests.features.imports.helpers import OPTIONS, load, ndjson, work
 from tests.support.imports import interrupt, on
 

@@ -13,7 +13,7 @@ from decimal import Decimal
 import pytest
 
 from batchq import App, ImportStopped, StoreError
-from batchq.core.chunks import chunked
+from batchq.core.storage.chunks import chunked
 from batchq.features.imports.part import InputRun
 from batchq.features.imports.reports import tracker
 from batchq.features.imports.reports.queries import list_imports

@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.errors import StoreFull
 from batchq.features.imports.directory import Directory
 from batchq.stores.maintenance import delete_old

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from batchq import App
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.features.imports.build import Placed
 from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.features.imports.run import ChunkSender, RowCounts, Stopped, run

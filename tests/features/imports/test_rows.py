@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.features.imports.helpers import APP
 from tests.support.imports import ImportFolder
 from tests.support.waiting import DEADLINE_S

@@ -3,7 +3,7 @@
 import pytest
 
 from batchq import App
-from batchq.core.chunks import chunked
+from batchq.core.storage.chunks import chunked
 from batchq.features.imports.reports import tracker
 from batchq.features.imports.reports.queries import ImportRecord
 from tests.support.imports import on

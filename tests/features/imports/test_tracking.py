@@ -10,7 +10,7 @@ from decimal import Decimal
 import pytest
 
 from batchq import App, ConfigError, Dead, ImportStopped, current_metadata
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
 from tests.support.imports import interrupt, on
 

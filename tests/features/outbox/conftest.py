@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from batchq.core.forks import PerProcess
+from batchq.core.util.forks import PerProcess
 from tests.support import mariadb
 from tests.support.dependencies import require, unavailable
 from tests.support.servers import flavours

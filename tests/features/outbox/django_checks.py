@@ -9,7 +9,7 @@ from django.core.management import call_command
 from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.django import app
 from batchq.django.models import OutboxRow
 from batchq.features.outbox import sender, tables_of

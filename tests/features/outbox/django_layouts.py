@@ -15,7 +15,7 @@ from django.test.utils import CaptureQueriesContext  # noqa: E402
 from django.urls import path  # noqa: E402
 from django_tenants.utils import schema_context  # noqa: E402
 
-from batchq.core.clock import SYSTEM  # noqa: E402
+from batchq.core.util.clock import SYSTEM  # noqa: E402
 from batchq.django import app  # noqa: E402
 from batchq.features.outbox import sender, tables_of  # noqa: E402
 from batchq.features.outbox.location import result_of, start_query  # noqa: E402

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from batchq import App
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.features.outbox import sender, tables_of
 from batchq.features.outbox.relay import Transfer
 from batchq.job import Completed

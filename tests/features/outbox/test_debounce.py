@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.features.outbox import sender
 from tests.support.dependencies import require
 

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from batchq import Middleware, StoreError, StoreUnavailable
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.features.outbox import checks, sender, tables_of, tasks
 from batchq.features.outbox.relay import PAGE_ROWS, Transfer
 from tests.support.dependencies import require

@@ -252,7 +252,7 @@ def test_result_of_an_interrupted_function_is_not_saved(script):
 
 def test_item_is_affected_neither_by_a_timeout_nor_by_changes_to_other_items(script):
     source = """
-    from batchq.master.health import LimitWatch
+    from batchq.master.tasks.health import LimitWatch
     enforce, unanswered = LimitWatch._enforce_time, []
     LimitWatch._enforce_time = lambda self, child, *run: os.path.exists(str(child.pid)) and enforce(self, child, *run)
     def work(row):

@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from batchq import App, ConfigError, current_job, fixed
-from batchq.core.timing import MAX_COUNTED, Timing
+from batchq.core.util.timing import MAX_COUNTED, Timing
 
 
 def ms(text):

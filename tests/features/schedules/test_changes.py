@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from batchq import State
-from batchq.core.schedule import INACTIVE_MS, REFRESH_MS, ScheduleChange
+from batchq.core.formats.schedule import INACTIVE_MS, REFRESH_MS, ScheduleChange
 from batchq.features.schedules.queries import (
     ScheduleError,
     list_schedules,

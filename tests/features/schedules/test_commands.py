@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from batchq import App
 from batchq.cli.schedules import schedules
-from batchq.core.schedule import ScheduleChange
+from batchq.core.formats.schedule import ScheduleChange
 from batchq.features.schedules.queries import run_schedule
 from batchq.features.schedules.scheduler import schedulers
 from tests.support.operations import Q

@@ -6,9 +6,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from batchq import ResultCode
 from batchq.admin.checks.inspection import Inspection
 from batchq.admin.checks.schedules import declared_schedules
-from batchq.core.config import Settings
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.schedule import DELETE_MS, INACTIVE_MS, ScheduleChange
+from batchq.core.formats.schedule import DELETE_MS, INACTIVE_MS, ScheduleChange
+from batchq.core.settings.config import Settings
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.features.metrics import store_metrics
 from batchq.features.schedules.outcomes import KEPT
 from batchq.features.schedules.queries import (

@@ -10,7 +10,7 @@ import pytest
 from batchq import App, ConfigError, InvalidSchedule, Middleware, ScheduleError, StoreUnavailable, current_job
 from batchq.features.schedules.scheduler import schedulers
 from batchq.features.schedules.tasks import ScheduleCleanup, StoredSchedules, UnservedSchedules
-from batchq.master.tasks import Access
+from batchq.master.tasks.base import Access
 from tests.support.servers import free_port
 
 

@@ -8,8 +8,8 @@ from datetime import date
 import pytest
 
 from batchq import Dead, JobCancelled, JobDead, Retry, State, current_job, fixed
-from batchq.core import steps
-from batchq.core.workflows import AUDIT_MS, parent_of
+from batchq.core.formats import steps
+from batchq.core.formats.workflows import AUDIT_MS, parent_of
 from batchq.errors import QueueUnavailable
 from batchq.features.steps import waits
 from batchq.spool.engine import steps as engine

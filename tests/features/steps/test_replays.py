@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import pytest
 
 from batchq import App, BatchqError, JobTimeout, SignalTimeout, State, context, current_job, fixed
-from batchq.core.status import needs_deployment
+from batchq.core.reporting.status import needs_deployment
 from tests.support.ordering import let_other_tasks_run
 from tests.support.waiting import DEADLINE_S, until
 

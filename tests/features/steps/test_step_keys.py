@@ -6,10 +6,10 @@ from uuid import UUID
 import pytest
 
 from batchq import current_job
-from batchq.core.envelope import parse_envelope
-from batchq.core.json import orjson
-from batchq.core.options import JobOptions
-from batchq.core.schedule import ScheduleRecord
+from batchq.core.formats.schedule import ScheduleRecord
+from batchq.core.handlers.options import JobOptions
+from batchq.core.jobs.envelope import parse_envelope
+from batchq.core.util.json import orjson
 from batchq.job import NewJob, new_id, pack_row
 from batchq.spool.inbox_format import pack_files, parse_file
 

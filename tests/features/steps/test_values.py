@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from batchq import App, State, current_job
-from batchq.core.steps import MAX_STEP_BYTES
+from batchq.core.formats.steps import MAX_STEP_BYTES
 from batchq.features.steps.attempt import BLOB_TRIES
 from batchq.features.steps.journal import WITH_CLASSES
 

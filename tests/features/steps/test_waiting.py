@@ -20,7 +20,7 @@ from batchq import (
 )
 from batchq.client import changes
 from batchq.client.scan import Scan
-from batchq.core.steps import MAX_SIGNAL_BYTES, NewSteps
+from batchq.core.formats.steps import MAX_SIGNAL_BYTES, NewSteps
 
 
 @pytest.fixture(params=["blocking", "async"])

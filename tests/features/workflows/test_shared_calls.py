@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from batchq import StoreError
-from batchq.core.workflows import WorkflowChange
+from batchq.core.formats.workflows import WorkflowChange
 from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed
 from tests.features.workflows.faults import Killed, before_write, kill

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from batchq import App, StoreError, StoreFull, StoreVersion
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed
 from batchq.spool import SpoolStore

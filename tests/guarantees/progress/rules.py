@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from math import inf
 
-from batchq.core.limits import parse_rate
+from batchq.core.handlers.limits import parse_rate
 
 
 @cache

@@ -5,10 +5,10 @@ import itertools
 from collections import Counter, defaultdict
 from math import ceil, inf
 
-from batchq.core.gates import Admission
-from batchq.core.limits import limiter_with_cost, limiters_for
-from batchq.core.record import pack_row, with_policy
-from batchq.core.states import ResultCode
+from batchq.core.formats.record import pack_row, with_policy
+from batchq.core.formats.states import ResultCode
+from batchq.core.handlers.limits import limiter_with_cost, limiters_for
+from batchq.core.storage.gates import Admission
 from batchq.job import Completed, Retried
 from tests.guarantees.progress.rules import Rules
 from tests.guarantees.progress.workloads import MINUTE, SECOND

@@ -3,10 +3,10 @@
 from functools import partial
 
 from batchq.features.tasks import feature_tasks
-from batchq.master import leases, maintenance
 from batchq.master.application import describe
-from batchq.master.inbox import InboxDrain
-from batchq.master.tasks import Access, TaskContext
+from batchq.master.tasks import leases, maintenance
+from batchq.master.tasks.base import Access, TaskContext
+from batchq.master.tasks.inbox import InboxDrain
 from batchq.stores.recovery import RecoverySettings
 from batchq.system.meters import Meters
 

@@ -4,8 +4,8 @@ from functools import partial
 from importlib.util import find_spec
 from math import inf
 
-from batchq.core.clock import SYSTEM
-from batchq.core.store import OutagePolicy
+from batchq.core.storage.store import OutagePolicy
+from batchq.core.util.clock import SYSTEM
 from batchq.features.outbox import memory, sender, tables_of
 from batchq.features.outbox.relay import Transfer, check_fallback
 from batchq.stores.factory import open_fallback

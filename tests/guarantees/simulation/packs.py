@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from batchq import Import
-from batchq.core.batch import is_of_pack
+from batchq.core.formats.batch import is_of_pack
 from tests.guarantees.simulation.pool import Pool
 from tests.guarantees.simulation.world import Part
 

@@ -12,10 +12,10 @@ from itertools import count
 from typing import Any
 
 from batchq import StoreError
-from batchq.core import clock
-from batchq.core.dedicated import divide
-from batchq.core.setting_types import DedicatedQueue
-from batchq.core.store import OutagePolicy
+from batchq.core.settings.dedicated import divide
+from batchq.core.settings.setting_types import DedicatedQueue
+from batchq.core.storage.store import OutagePolicy
+from batchq.core.util import clock
 from batchq.job import Claim, Released
 from batchq.master.child import Child
 from batchq.system import scoreboard

@@ -4,7 +4,7 @@ import os
 import random
 
 from batchq import backoff, job
-from batchq.core.batch import map_id_prefix
+from batchq.core.formats.batch import map_id_prefix
 from batchq.features.outbox import sender
 
 

@@ -3,7 +3,7 @@
 Promise: results and dead jobs stay for their time, and are then deleted. A workflow or batch outlives its dead jobs.
 """
 
-from batchq.core.workflows import parent_of, workflow_of
+from batchq.core.formats.workflows import parent_of, workflow_of
 from tests.guarantees.simulation.delivery import RESULT_S
 from tests.guarantees.simulation.master import RETRY_MS, Master
 from tests.guarantees.simulation.world import Part

@@ -5,7 +5,8 @@ from functools import cache
 
 import tenacity
 
-from batchq.core import config, forks
+from batchq.core.settings import config
+from batchq.core.util import forks
 from batchq.spool.disk import fs
 from batchq.spool.engine import store as sql_store
 from batchq.stores.redis import base, executor, scripts

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
 from batchq.errors import QueueFull, StoreError, StoreFull, StoreUnavailable
 from batchq.job import Completed, IdempotencyKey
 from batchq.spool import SpoolStore

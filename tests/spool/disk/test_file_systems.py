@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.clock import ManualClock
-from batchq.core.files import write_durably
-from batchq.core.states import ResultCode, State
-from batchq.core.store import Ingested, OutagePolicy
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import Ingested, OutagePolicy
+from batchq.core.util.clock import ManualClock
+from batchq.core.util.files import write_durably
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Completed, Outcome, Retried, pack_error
 from batchq.master.blob_folder import BlobFolderCheck

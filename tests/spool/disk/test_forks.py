@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
 from batchq.errors import StoreError
 from batchq.spool import SpoolStore
 from batchq.spool.disk import fs

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import ResultCode, State
 from batchq.errors import StoreCorrupt, StoreError, StoreFull, StoreVersion
 from batchq.spool import SpoolStore
 from batchq.spool.disk import database, fs, opening

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
 from batchq.job import Completed, NewJob, pack_row
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk.database import Durability

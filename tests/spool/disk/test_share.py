@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.store import Ingested
+from batchq.core.storage.store import Ingested
 from batchq.errors import ConfigError
 from batchq.spool import SpoolStore
 from batchq.spool.disk.layout import Layout, prepare

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
 from batchq.errors import ConfigError, StoreError
 from batchq.job import Completed, IdempotencyKey
 from batchq.spool import SpoolStore

@@ -6,9 +6,9 @@ from contextlib import closing
 import orjson
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.job import Buried, Completed, Released
 from batchq.spool import SpoolStore
 from tests.support.spools import Q, a_job, check_counters, claim_all

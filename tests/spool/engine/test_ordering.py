@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from batchq.core.record import with_policy
+from batchq.core.formats.record import with_policy
 from batchq.errors import QueueFull
 from batchq.job import Completed, NewJob, pack_row
 from batchq.spool import SpoolStore

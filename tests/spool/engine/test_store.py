@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.clock import ManualClock
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.gates import Admission, LimiterSpec
+from batchq.core.util.clock import ManualClock
 from batchq.job import Completed, IdempotencyKey, NewJob, Retried, pack_row
 from batchq.spool import SpoolStore
 from batchq.stores.memory import MemoryStore
@@ -53,7 +53,7 @@ def _released(claim: object) -> object:
 
 
 def test_reused_row_number_does_not_inherit_the_errors_of_a_purged_job(store: SpoolStore) -> None:
-    from batchq.core.states import State
+    from batchq.core.formats.states import State
     from batchq.job import Buried
 
     store.enqueue(Q, [a_job("a")])
@@ -89,8 +89,8 @@ def test_completed_jobs_leave_no_error_or_limiter_rows(store: SpoolStore, path: 
 
 @pytest.mark.gate
 def test_promote_deletes_expired_idempotency_keys_and_remembered_ids(path: Path) -> None:
-    from batchq.core.clock import ManualClock
-    from batchq.core.store import RetentionPeriods
+    from batchq.core.storage.store import RetentionPeriods
+    from batchq.core.util.clock import ManualClock
 
     clock = ManualClock()
     retention = RetentionPeriods(idempotency_ttl_ms=10_000, remember_ms=10_000)

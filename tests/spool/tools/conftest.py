@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.batch import NewBatch
+from batchq.core.formats.batch import NewBatch
 from batchq.job import Buried, Completed, IdempotencyKey, pack_error
 from batchq.spool import SpoolStore
 from tests.support.spools import Q, a_job, claim_all

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.job import pack_row
 from batchq.spool import SpoolStore
 from batchq.spool.disk.database import FileDatabase

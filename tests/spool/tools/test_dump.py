@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.errors import ConfigError, StoreError
 from batchq.spool import SpoolStore
 from batchq.spool.disk.database import FileDatabase

@@ -12,7 +12,7 @@ from decimal import Decimal
 import pytest
 
 from batchq import App, Dead, current_job
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.spool import SpoolStore
 from batchq.spool.disk.database import FileDatabase
 from batchq.spool.tools import dump

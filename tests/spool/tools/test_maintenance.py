@@ -8,8 +8,8 @@ from pathlib import Path
 import orjson
 import pytest
 
-from batchq.core.clock import SYSTEM
-from batchq.core.store import Ingested
+from batchq.core.storage.store import Ingested
+from batchq.core.util.clock import SYSTEM
 from batchq.errors import ConfigError, SpoolError, StoreFull
 from batchq.job import Completed
 from batchq.spool import SpoolStore

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import State
-from batchq.core.store import Ingested
+from batchq.core.formats.states import State
+from batchq.core.storage.store import Ingested
 from batchq.errors import StoreCorrupt, StoreError
 from batchq.spool import SpoolStore
 from batchq.spool.tools.check import Level, check

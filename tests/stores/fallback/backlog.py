@@ -3,7 +3,7 @@
 from collections import Counter
 from pathlib import Path
 
-from batchq.core.clock import SYSTEM
+from batchq.core.util.clock import SYSTEM
 from batchq.spool.disk import fs
 from batchq.spool.disk.layout import prepare
 from batchq.spool.inbox_format import new_name, pack_files, tag_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
 from batchq.spool import drop
 from batchq.spool.disk import fs
 from batchq.stores.fallback.forward import RedisDrain

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.clock import ManualClock
-from batchq.core.config import load
-from batchq.core.states import State
-from batchq.core.store import Concern, Ingested, RetentionPeriods
+from batchq.core.formats.states import State
+from batchq.core.settings.config import load
+from batchq.core.storage.store import Concern, Ingested, RetentionPeriods
+from batchq.core.util.clock import ManualClock
 from batchq.errors import SpoolError, StoreUnavailable
 from batchq.job import random_name
 from batchq.spool import drop, inbox
@@ -291,7 +291,7 @@ import sys, time
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
 from batchq.errors import StoreUnavailable
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
 store = RedisStore(sys.argv[1], prefix="c", patience_s=0.2)
 forwarder = RedisDrain(store, sys.argv[2], RetentionPeriods(), confirm=sys.argv[3], hold_s=float(sys.argv[4]))
 print(flush=True)

@@ -9,7 +9,7 @@ from typing import Any, get_args
 
 import pytest
 
-from batchq.core.store import RetentionPeriods, Store
+from batchq.core.storage.store import RetentionPeriods, Store
 from batchq.job import Completed, NewJob
 from batchq.spool import SpoolStore, inbox
 from batchq.spool.inbox_format import address_of
@@ -41,7 +41,7 @@ FORWARD = """
 import sys
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
 store = RedisStore(sys.argv[1], prefix=sys.argv[2])
 forwarder = RedisDrain(store, sys.argv[3], RetentionPeriods(), confirm=sys.argv[5], hold_s=0.0)
 while forwarder.waiting() + forwarder.unconfirmed():

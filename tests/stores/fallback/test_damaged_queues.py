@@ -2,8 +2,8 @@
 
 import pytest
 
-from batchq.core.clock import ManualClock
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import ManualClock
 from batchq.errors import StoreCorrupt, StoreVersion
 from batchq.spool import drop
 from batchq.stores.fallback.forward import CALL_JOBS, RedisDrain

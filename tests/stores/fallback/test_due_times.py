@@ -10,10 +10,10 @@ from math import inf
 
 import pytest
 
-from batchq.core.clock import SYSTEM, ManualClock
-from batchq.core.config import Settings
-from batchq.core.states import State
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import State
+from batchq.core.settings.config import Settings
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import SYSTEM, ManualClock
 from batchq.features.outbox.memory import _MemoryTable
 from batchq.features.outbox.relay import Transfer
 from batchq.features.outbox.table import StoredCall

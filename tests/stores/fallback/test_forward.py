@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.clock import ManualClock
-from batchq.core.states import State
-from batchq.core.store import Ingested, RetentionPeriods
+from batchq.core.formats.states import State
+from batchq.core.storage.store import Ingested, RetentionPeriods
+from batchq.core.util.clock import ManualClock
 from batchq.job import IdempotencyKey, NewJob, new_id, pack_row, random_name
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.inbox_format import address_of
@@ -28,7 +28,7 @@ FORWARD = """
 import sys
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
 RedisDrain(RedisStore(sys.argv[1], prefix=sys.argv[2]), sys.argv[3], RetentionPeriods()).run()
 """
 

@@ -8,8 +8,8 @@ import pytest
 
 from batchq import App
 from batchq.client.bridge import Bridge
-from batchq.core.envelope import backdate
-from batchq.core.store import MAX_BYTES, RetentionPeriods
+from batchq.core.jobs.envelope import backdate
+from batchq.core.storage.store import MAX_BYTES, RetentionPeriods
 from batchq.job import IdempotencyKey
 from batchq.spool import drop
 from batchq.spool.disk.layout import Layout

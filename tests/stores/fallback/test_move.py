@@ -11,11 +11,11 @@ import pytest
 
 from batchq import App
 from batchq.cli.spool.move import move_database
-from batchq.core.batch import NewBatch
-from batchq.core.clock import ManualClock
-from batchq.core.record import callback_start
-from batchq.core.states import State
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.record import callback_start
+from batchq.core.formats.states import State
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import ManualClock
 from batchq.errors import SpoolError
 from batchq.features.schedules.queries import list_schedules, pause_schedule
 from batchq.job import Completed, pack_row

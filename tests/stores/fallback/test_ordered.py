@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from batchq import App
-from batchq.core.states import State
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import State
+from batchq.core.storage.store import RetentionPeriods
 from batchq.features.outbox.relay import check_fallback
 from batchq.job import NewJob, new_id, pack_row
 from batchq.spool import drop

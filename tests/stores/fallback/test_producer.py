@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from batchq import App, QueueFull, StoreFull, StoreUnavailable
-from batchq.core.states import ResultCode
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import RetentionPeriods
 from batchq.job import Completed, IdempotencyKey, NewJob, new_id, pack_row
 from batchq.spool import inbox
 from batchq.stores.fallback.forward import RedisDrain
@@ -66,7 +66,7 @@ def forward_all(store: RedisStore, spool: Path) -> int:
 
 
 def pending_ids(store: RedisStore) -> set[str]:
-    from batchq.core.states import State
+    from batchq.core.formats.states import State
 
     return {job.id for job in store.jobs(Q, State.PENDING, limit=5000).jobs}
 

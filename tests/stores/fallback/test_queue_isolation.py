@@ -9,8 +9,8 @@ from itertools import count
 import pytest
 
 from batchq import App, QueueFull, StoreUnavailable
-from batchq.core.clock import ManualClock
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import ManualClock
 from batchq.spool import SpoolStore, drop
 from batchq.spool.inbox import Inbox, census
 from batchq.spool.inbox_format import address_of

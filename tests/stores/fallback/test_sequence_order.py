@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 
 from batchq import App, StoreUnavailable
-from batchq.core.clock import ManualClock
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import ManualClock
 from batchq.errors import StoreFull
 from batchq.job import Completed
 from batchq.spool.disk import fs

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from batchq import App
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
 from batchq.stores.fallback.forward import RedisDrain
 from tests.compat.deployment import Deployment
 from tests.support.servers import free_port

@@ -1,9 +1,9 @@
 """Unique keys and deadlines with lost replies, the fallback spool and a migration to Redis."""
 
 from batchq import App, State
-from batchq.core import record
-from batchq.core.clock import SYSTEM, ManualClock
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats import record
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import SYSTEM, ManualClock
 from batchq.job import Buried
 from batchq.spool import SpoolStore
 from batchq.spool.inbox import drop

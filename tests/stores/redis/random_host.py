@@ -9,8 +9,8 @@ from collections import defaultdict
 from random import Random
 
 from batchq import App
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.states import ResultCode
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.job import Buried, Completed, Released, Retried
 
 #: The options of each queue's jobs. They take different paths through a claim.

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from batchq import backoff
-from batchq.core.attempt import RetryOptions
-from batchq.core.clock import ManualClock
-from batchq.core.states import ResultCode, unaccounted
-from batchq.core.store import Store
+from batchq.core.formats.states import ResultCode, unaccounted
+from batchq.core.jobs.attempt import RetryOptions
+from batchq.core.storage.store import Store
+from batchq.core.util.clock import ManualClock
 from batchq.job import Claim, Completed, IdempotencyKey, NewJob, pack_row
 from batchq.spool import SpoolStore
 from batchq.stores.recovery import LEASE_EXPIRED, LeaseWatch, RecoverySettings, reap

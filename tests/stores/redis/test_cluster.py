@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from batchq import App, ConfigError
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
 from batchq.errors import QueueUnavailable
 from batchq.spool import inbox
 from batchq.stores.fallback.forward import RedisDrain

@@ -5,7 +5,7 @@ from contextlib import closing, suppress
 import pytest
 
 from batchq import App, log
-from batchq.core.store import OutagePolicy
+from batchq.core.storage.store import OutagePolicy
 from batchq.errors import QueueUnavailable, StoreError
 from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed, NewJob, pack_row, random_name

@@ -9,8 +9,8 @@ import pytest
 from batchq import App
 from batchq.admin.snapshot import Poller
 from batchq.cli import main
-from batchq.core.schedule import parse_record
-from batchq.core.store import OutagePolicy
+from batchq.core.formats.schedule import parse_record
+from batchq.core.storage.store import OutagePolicy
 from batchq.dashboard.cache import Cache
 from batchq.errors import QueueUnavailable
 from batchq.features.metrics import read_all, render, store_metrics
@@ -18,7 +18,7 @@ from batchq.features.schedules.queries import pause_schedule
 from batchq.features.schedules.records import track_workflow
 from batchq.features.schedules.scheduler import Scheduler
 from batchq.features.schedules.tasks import StoredSchedules
-from batchq.master.tasks import Access
+from batchq.master.tasks.base import Access
 from batchq.stores.lists import SharedLists
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import Links

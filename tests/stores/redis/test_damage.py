@@ -9,10 +9,10 @@ from click.testing import CliRunner
 from batchq import App
 from batchq.cli.doctor import doctor
 from batchq.cli.status import status
-from batchq.core.attempt import parse_claim
-from batchq.core.batch import NewBatch
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.jobs.attempt import parse_claim
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.errors import StoreCorrupt, StoreDenied, StoreVersion
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
 from batchq.stores.redis import scripts

@@ -2,9 +2,9 @@
 
 import pytest
 
-from batchq.core.overrides import Override
-from batchq.core.states import State
-from batchq.core.workflows import RecordVersion, WorkflowChange
+from batchq.core.formats.states import State
+from batchq.core.formats.workflows import RecordVersion, WorkflowChange
+from batchq.core.storage.overrides import Override
 from batchq.stores.redis import codec
 from tests.support.operations import LEASE_MS, Q, listed, put, register_worker
 

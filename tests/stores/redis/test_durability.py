@@ -10,9 +10,9 @@ import pytest
 
 from batchq import App, ConfigError, StoreUnavailable
 from batchq.admin.checks.permissions import check_permissions
-from batchq.core.clock import ManualClock
-from batchq.core.states import ResultCode
-from batchq.core.store import RetentionPeriods
+from batchq.core.formats.states import ResultCode
+from batchq.core.storage.store import RetentionPeriods
+from batchq.core.util.clock import ManualClock
 from batchq.errors import QueueFull, SpoolError
 from batchq.job import IdempotencyKey
 from batchq.spool import drop

@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from batchq import App, StoreUnavailable
-from batchq.core.store import RetentionPeriods
+from batchq.core.storage.store import RetentionPeriods
 from batchq.stores.fallback.forward import RedisDrain
 from tests.support.topology import Cluster, Replicated
 from tests.support.waiting import DEADLINE_S, until

@@ -16,7 +16,7 @@ from types import FrameType
 
 import pytest
 
-from batchq.core.states import State, unaccounted
+from batchq.core.formats.states import State, unaccounted
 from batchq.job import NewJob, pack_row
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import Links, connector_for

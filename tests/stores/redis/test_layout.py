@@ -7,8 +7,8 @@ from typing import Any
 
 import redis
 
-from batchq.core.batch import NewBatch
-from batchq.core.states import State
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import State
 from batchq.job import Completed, NewJob, Retried, new_id, pack_error, pack_row
 from batchq.stores.redis.store import RedisStore
 from tests.support.rig import Rig

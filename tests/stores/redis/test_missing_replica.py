@@ -15,13 +15,13 @@ from contextlib import ExitStack, closing
 import pytest
 
 from batchq import App, StoreError
-from batchq.core.clock import monotonic
-from batchq.core.steps import NewSignal, NewSteps
-from batchq.core.store import NotConfirmed
-from batchq.core.workflows import RecordVersion
+from batchq.core.formats.steps import NewSignal, NewSteps
+from batchq.core.formats.workflows import RecordVersion
+from batchq.core.storage.store import NotConfirmed
+from batchq.core.util.clock import monotonic
 from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed, random_name
-from batchq.master.tasks import Access
+from batchq.master.tasks.base import Access
 from batchq.stores.redis import accepted
 from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.transport import sentinel

@@ -2,8 +2,8 @@
 
 import pytest
 
-from batchq.core.gates import LimiterSpec
-from batchq.core.overrides import Override
+from batchq.core.storage.gates import LimiterSpec
+from batchq.core.storage.overrides import Override
 from batchq.job import Completed
 from batchq.stores.redis.store import RedisStore
 from tests.contract.admissions import acknowledge, claim_and_admit

@@ -10,9 +10,9 @@ import pytest
 import redis
 
 from batchq.admin.checks.permissions import check_permissions
-from batchq.core.config import load
-from batchq.core.overrides import Override
-from batchq.core.states import COUNTED, ResultCode, State
+from batchq.core.formats.states import COUNTED, ResultCode, State
+from batchq.core.settings.config import load
+from batchq.core.storage.overrides import Override
 from batchq.errors import StoreDenied
 from batchq.job import IdempotencyKey, NewJob, Released, new_id, pack_row
 from batchq.stores.redis.store import RedisStore

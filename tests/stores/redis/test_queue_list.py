@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.store import EnqueueCall
+from batchq.core.storage.store import EnqueueCall
 from batchq.job import IdempotencyKey
 from batchq.stores.redis.store import RedisStore
 from tests.support.operations import Q, a_job

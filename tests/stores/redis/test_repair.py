@@ -2,8 +2,8 @@
 
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.states import State
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import State
 from batchq.job import Completed
 from tests.contract.policies import with_policy
 from tests.support.operations import Q, a_job, acknowledge_one, active, listed, put, register_worker, take

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
 from batchq.job import Buried, Completed, Page
 from batchq.stores.maintenance import delete_old
 from batchq.stores.redis.store import RedisStore

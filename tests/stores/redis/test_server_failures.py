@@ -13,7 +13,7 @@ from collections.abc import Callable
 import pytest
 
 from batchq import App
-from batchq.core.states import State
+from batchq.core.formats.states import State
 from tests.stores.redis.users import url_of
 from tests.support.outages import DURABLE, documented_rights
 from tests.support.pool_commands import app_on, call, server_of, stays

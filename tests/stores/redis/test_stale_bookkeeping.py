@@ -2,11 +2,11 @@
 
 import pytest
 
-from batchq.core.batch import NewBatch
-from batchq.core.gates import LimiterSpec
-from batchq.core.overrides import Override
-from batchq.core.states import ResultCode, State
-from batchq.core.steps import NewSteps, pack_entry
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.formats.steps import NewSteps, pack_entry
+from batchq.core.storage.gates import LimiterSpec
+from batchq.core.storage.overrides import Override
 from batchq.errors import ConfigError
 from batchq.job import Buried, Completed, Released
 from tests.contract.admissions import acknowledge, claim_and_admit, ids, limiter_state

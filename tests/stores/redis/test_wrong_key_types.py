@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from batchq.core import record
-from batchq.core.batch import NewBatch
-from batchq.core.gates import Admission, LimiterSpec
-from batchq.core.states import ResultCode, State, unaccounted
-from batchq.core.steps import NEVER_MS, NewSignal, NewSteps, Suspension
+from batchq.core.formats import record
+from batchq.core.formats.batch import NewBatch
+from batchq.core.formats.states import ResultCode, State, unaccounted
+from batchq.core.formats.steps import NEVER_MS, NewSignal, NewSteps, Suspension
+from batchq.core.storage.gates import Admission, LimiterSpec
 from batchq.errors import StoreCorrupt
 from batchq.job import (
     Buried,

@@ -56,7 +56,7 @@ def set_unset_settings(module):
 
 CHANGES = {
     **dict.fromkeys(CONSTANTS, set_constants),
-    "batchq.core.config": set_default_spool,
+    "batchq.core.settings.config": set_default_spool,
     "batchq.stores.redis.base": set_store_defaults,
     "batchq.stores.factory": set_unset_settings,
 }

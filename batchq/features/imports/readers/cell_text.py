@@ -11,7 +11,7 @@ from typing import Any
 from openpyxl.styles.numbers import is_datetime, is_timedelta_format
 from openpyxl.utils.datetime import from_excel
 
-from batchq.core.cells import StoredNumber
+from batchq.core.values.cells import StoredNumber
 
 #: How Excel writes control characters, and an underscore that would otherwise start such an escape.
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff])_")

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
 from typing import Any
 
-from batchq.core.cells import Dates
+from batchq.core.values.cells import Dates
 
 #: This bounds the time until a file is refused.
 MAX_ROWS = 1_000_000

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from batchq.core.json import orjson
+from batchq.core.util.json import orjson
 from batchq.features.imports.readers.json_rows import TOKEN, Element, Splitter, whole_escapes
 from batchq.features.imports.readers.rows import InputRefused, Unreadable, listed
 

@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from batchq.core.json import orjson
-from batchq.core.payload import MAX_DEPTH, parse
+from batchq.core.formats.payload import MAX_DEPTH, parse
+from batchq.core.util.json import orjson
 from batchq.features.imports.readers.encoding import DAMAGED
 from batchq.features.imports.readers.lines import LongLine, split_lines
 from batchq.features.imports.readers.rows import RAW_MAX, Row, Unreadable, UnreadableRow

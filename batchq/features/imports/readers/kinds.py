@@ -14,7 +14,7 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any, NamedTuple
 
-from batchq.core.cells import Cell, convert_alone, is_null
+from batchq.core.values.cells import Cell, convert_alone, is_null
 
 
 class Kind(NamedTuple):

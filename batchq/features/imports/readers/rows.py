@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from batchq.core.json import orjson
-from batchq.core.text import abridge
+from batchq.core.util.json import orjson
+from batchq.core.util.text import abridge
 
 #: The maximum bytes of text, and characters of the reason, that are kept for a rejected row.
 RAW_MAX = 64 << 10

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from operator import add
 
-from batchq.core.cells import Numbers
+from batchq.core.values.cells import Numbers
 
 IS_TOTAL = "the row is a total of the rows above it. Delete it, or use --exclude-rows"
 #: The start of the advice that ends a warning about totals.

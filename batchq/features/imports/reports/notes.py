@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from batchq.core.chunks import chunked
-from batchq.core.json import orjson
-from batchq.core.store import Store
+from batchq.core.storage.chunks import chunked
+from batchq.core.storage.store import Store
+from batchq.core.util.json import orjson
 from batchq.features.imports.reports.queries import MAX_STORED_BYTES, MAX_STORED_ROWS, ImportRecord, pack_line
 
 #: The key of an edit is this, followed by the key of its row. The other notes are skipped rows.

@@ -13,7 +13,7 @@ from openpyxl.cell import Cell, WriteOnlyCell
 from openpyxl.styles import Font, PatternFill
 from openpyxl.utils import get_column_letter
 
-from batchq.core.files import naming_errors
+from batchq.core.util.files import naming_errors
 from batchq.errors import ConfigError
 from batchq.features.imports.corrections.spreadsheet import MAX_CELL
 

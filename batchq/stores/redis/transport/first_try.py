@@ -14,7 +14,7 @@ import hiredis
 import redis
 from redis.crc import key_slot
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.job import NewJob, Results
 from batchq.stores.redis.transport.connection import Connection, reply_parser
 from batchq.stores.redis.transport.link import Link

@@ -6,8 +6,8 @@ import os
 import threading
 
 from batchq import log
-from batchq.core.clock import monotonic
-from batchq.core.forks import PerProcess
+from batchq.core.util.clock import monotonic
+from batchq.core.util.forks import PerProcess
 from batchq.stores.redis.transport.replies import AttemptFailed
 
 #: Explanations for the events whose names are not self-explanatory.

@@ -7,7 +7,7 @@ import socket
 from contextlib import suppress
 from typing import NamedTuple
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.stores.redis.transport.url import Address
 from batchq.system.resolver import resolve
 

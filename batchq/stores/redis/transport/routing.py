@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol, Self, TypeVar
 
 from redis.crc import key_slot
 
-from batchq.core.clock import monotonic
+from batchq.core.util.clock import monotonic
 from batchq.stores.redis.transport.connection import Connection
 from batchq.stores.redis.transport.link import ConnectionSource, Link
 from batchq.stores.redis.transport.replies import AttemptFailed, Command, ErrorReply, Reply

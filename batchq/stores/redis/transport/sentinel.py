@@ -12,8 +12,8 @@ from typing import Any, NamedTuple, cast
 import redis
 from redis.utils import str_if_bytes
 
-from batchq.core.clock import monotonic
-from batchq.core.forks import PerProcess
+from batchq.core.util.clock import monotonic
+from batchq.core.util.forks import PerProcess
 from batchq.stores.redis.transport.connection import Connection, TcpConnection
 from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S, Connector
 from batchq.stores.redis.transport.replies import AttemptFailed, ErrorReply, text_of

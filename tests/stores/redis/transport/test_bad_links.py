@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from batchq import StoreUnavailable
-from batchq.core.store import EnqueueCall, OutagePolicy
+from batchq.core.storage.store import EnqueueCall, OutagePolicy
 from batchq.job import IdempotencyKey, NewJob, new_id, pack_row
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport import connect, connection, first_try, link

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from batchq import StoreUnavailable
-from batchq.core.store import OutagePolicy
+from batchq.core.storage.store import OutagePolicy
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import connector_for
 from batchq.stores.redis.transport.connection import TlsConnection

@@ -12,8 +12,8 @@ import pytest
 import tenacity
 
 import batchq
-from batchq.core.clock import ManualClock
-from batchq.core.states import ResultCode, State
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.util.clock import ManualClock
 from batchq.errors import (
     ConfigError,
     InternalError,

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from batchq import App, ConfigError, StoreUnavailable, log
-from batchq.core.states import ResultCode, State
-from batchq.core.store import MAX_BYTES, OutagePolicy
+from batchq.core.formats.states import ResultCode, State
+from batchq.core.storage.store import MAX_BYTES, OutagePolicy
 from batchq.errors import QueueUnavailable
 from batchq.job import Buried, NewJob, pack_row
 from batchq.spool import inbox

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from batchq import ConfigError, StoreUnavailable
-from batchq.core.config import load
+from batchq.core.settings.config import load
 from batchq.job import NewJob, new_id, pack_row
 from batchq.stores.factory import open_store
 from batchq.stores.redis.store import RedisStore

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from batchq import App
-from batchq.core.config import load
+from batchq.core.settings.config import load
 from batchq.errors import ConfigError
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import connector_for

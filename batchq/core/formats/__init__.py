@@ -1,0 +1,1 @@
+"""The stored forms of jobs, their values, and the records of features."""

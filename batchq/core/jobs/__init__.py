@@ -1,0 +1,1 @@
+"""Builds a new job, describes one attempt of it, and runs the middleware around both."""

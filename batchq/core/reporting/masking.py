@@ -1,0 +1,301 @@
+"""Decides what is a credential, and hides it wherever a job is shown or logged. Stored and exported jobs keep it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import lru_cache
+from hashlib import blake2b
+from string import ascii_letters, digits
+from typing import Any
+from urllib.parse import unquote
+
+from batchq.core.formats.record import NAMES_FIELD, has_tags
+from batchq.core.formats.tagged import with_summaries
+from batchq.core.util.json import orjson
+from batchq.core.values.arguments import summarize_arguments
+from batchq.job import Job
+
+MASK = "***"
+#: The metadata entry of a job whose arguments must not be shown. It has "shown", a dict to show in their place, and
+#: "metadata", the names of other entries to hide.
+HIDDEN_KEY = "batchq.hidden"
+
+_CONTAINERS = dict, list, tuple
+_KEY_NAMES = [f"{kind}{gap}key" for kind in ("api", "secret", "private", "access") for gap in ("", "_", "-", " ")]
+#: A string is a credential if the name of its argument, key or column ends in one of these.
+_SECRET_ENDINGS = ("password", "passwd", "passphrase", "secret", "token", *_KEY_NAMES)
+#: Finds such a key with a string, or such a positional parameter in a row, in lower-case JSON.
+_ENDINGS = "|".join(_SECRET_ENDINGS)
+_SECRET_IN_JSON = re.compile(rf'(?:{_ENDINGS})"\s*:\s*"[^"]|"{NAMES_FIELD}":"[^"]*(?:{_ENDINGS})[ "]'.encode())
+#: That pattern would cost more than a short job, so it runs only on JSON with one of these.
+_SECRET_HINTS = b"passw", b"passphrase", b"secret", b"token"
+_KEY_HINTS = b"api", b"private", b"access"
+#: Names of headers and query parameters that carry credentials.
+_SECRET_NAME = re.compile(r"auth|cookie|credential|jwt|key|pass|pwd|secret|session|sig|token|^code$", re.IGNORECASE)
+_AUTHORIZATION_KEYS = ("Authorization", "authorization")
+#: The keys whose values `mask_request` may change.
+REQUEST_KEYS = frozenset(("headers", "query", *_AUTHORIZATION_KEYS))
+_PUBLIC_HEADERS = frozenset(("idempotency-key",))
+#: This tells an HTTP header from other values named `authorization`, such as a payment's code or "Basic plan".
+_AUTHORIZATION = re.compile(r"bearer +\S|(?:basic|token) +\S{8,}\s*$", re.IGNORECASE)
+_AUTHORIZATION_IN_JSON = re.compile(rb'uthorization"\s*:\s*"(?i:bearer|basic|token) ')
+_URL = re.compile(r"""(https?://)([^\s"<>/?#]*)([^\s"<>?#]*)([^\s"<>]*)""", re.IGNORECASE)
+_PASSWORD = re.compile(r"""(://[^\s"<>/?#:@]*:)[^\s"<>/?#]*@""")
+_PARAMETER = re.compile(r"(?<![^?&#])([^?&#=]*=)?([^&#?][^&#]*)")
+_QUERY = re.compile(r"[?#].*")
+#: This tells a query string from other values named `query`, such as SQL or search terms.
+_QUERY_STRING = re.compile(r'[^\s"=]*=')
+_QUERY_IN_JSON = re.compile(rb'"query"\s*:\s*"[^\s"=]*=')
+#: Services such as Slack and Discord put a random token in the path.
+_TOKEN = b"a" * 20
+#: Turns each character of a token into "a". Finding a token in this way is much faster than with a pattern.
+_TOKEN_TABLE = bytes.maketrans((ascii_letters + digits + "-_").encode(), b"a" * 64)
+_UNBROKEN_TOKEN = re.compile(r"[A-Za-z0-9]{20}")
+#: A token with `-` or `_`, such as a UUID, is told from a row of words by its digit.
+_LONG_PART = re.compile(r"[A-Za-z0-9_-]{20,}")
+_DIGIT = re.compile(r"[0-9]")
+#: The connection errors of requests and urllib3 quote a URL without its scheme and host.
+_BEFORE_BARE_PATH = "with url: /"
+_BARE_PATH = re.compile(r"""(with url: )()(/[^\s"<>?#]*)([^\s"<>]*)""")
+AFTER_SCHEME = re.compile(r'://[^\s"<>]*')
+#: A part of a header that may be a credential by itself. Shorter ones, such as "Bearer", also occur in ordinary text.
+_WORD = re.compile(r'[^\s;,="]{7,}')
+MAX_PASSWORD = 2000
+# The lookahead keeps a port from being mistaken for a password, as in http://host:80/@name.
+_USERINFO = re.compile(rf'(://[^\s:/"]{{0,256}}:)(?!\d+/)(?:[^\s"]|(?<=\\)"){{1,{MAX_PASSWORD}}}@')
+_QUERY_SECRET = re.compile(r"""([?&;][\w-]{0,30}(?:password|passwd|pwd|secret|token)=)[^\s&"]+""", re.IGNORECASE)
+
+
+def mask_text(text: str) -> str:
+    """Mask the password and secret parameters of every URL in a text, and the user and path tokens of http(s) URLs."""
+    if _BEFORE_BARE_PATH in text:
+        text = _BARE_PATH.sub(_mask_url, text)
+    if "://" not in text or not _may_be_secret(text):
+        return text
+    # Most such texts are one URL, which needs only one of the following passes.
+    if text.startswith(("https://", "http://")) and "@" not in text and text.count("://") == 1:
+        url = _URL.fullmatch(text)
+        if url:
+            return _mask_url(url)
+    if not _may_have_secret_url(text):
+        return text
+    text = _URL.sub(_mask_url, text)
+    if "@" in text:
+        text = _PASSWORD.sub(rf"\1{MASK}@", text)
+    return AFTER_SCHEME.sub(_mask_other_query, text)
+
+
+def mask_passwords(text: str) -> str:
+    """Mask only the passwords of URLs, also those with an unescaped `/` or `@`. It leaves a page's links intact."""
+    return _QUERY_SECRET.sub(r"\1***", _USERINFO.sub(r"\1***@", text)) if "://" in text else text
+
+
+@lru_cache(maxsize=4096)
+def is_secret_name(name: object) -> bool:
+    """Whether a string with this name is a credential."""
+    return isinstance(name, str) and name.rstrip().lower().endswith(_SECRET_ENDINGS)
+
+
+def mask_positional(args: Sequence[Any], names: str) -> Sequence[Any]:
+    """Mask the arguments of parameters with a secret name. `names` is that field of the job's row."""
+    if not (positions := _secret_positions(names)):
+        return args
+    return [MASK if n in positions and one and isinstance(one, str) else one for n, one in enumerate(args)]
+
+
+@lru_cache(maxsize=256)
+def _secret_positions(names: str) -> list[int]:
+    return [position for position, name in enumerate(names.split()) if is_secret_name(name)]
+
+
+def digest(text: str) -> str:
+    """Return a short hash that distinguishes texts which are equal once masked."""
+    return blake2b(text.encode(errors="replace"), digest_size=6).hexdigest()
+
+
+def mask(value: Any) -> Any:
+    """Return a copy of a JSON value with its URLs masked, and the strings with secret names or in `mask_request`.
+
+    `masked_excerpt_of_json` has the same rules.
+    """
+    if isinstance(value, str):
+        return mask_text(value)
+    if not isinstance(value, dict):
+        return [mask(item) for item in value] if isinstance(value, (list, tuple)) else value
+    masked = dict(value)
+    for key, item in value.items():
+        if isinstance(item, str):
+            if item and is_secret_name(key):
+                masked[key] = MASK
+            elif "://" in item:
+                masked[key] = mask_text(item)
+        elif isinstance(item, _CONTAINERS):
+            masked[key] = mask(item)
+    mask_request(masked)
+    return masked
+
+
+def mask_request(masked: dict[Any, Any]) -> None:
+    """Mask the values of the keys `headers`, `Authorization` and `query` in place, in a copy whose URLs are masked."""
+    if isinstance(headers := masked.get("headers"), dict):
+        masked["headers"] = {name: MASK if _is_secret_header(str(name)) else item for name, item in headers.items()}
+    # Headers can be passed by position or under another name, so these are recognized by their content.
+    for name in _AUTHORIZATION_KEYS:
+        if name in masked and isinstance(masked[name], str) and _AUTHORIZATION.match(masked[name]):
+            masked[name] = MASK
+    query = masked.get("query")
+    if isinstance(query, str) and (isinstance(headers, dict) or _QUERY_STRING.match(query)):
+        masked["query"] = mask_query(query)
+
+
+def has_masked_keys(data: bytes) -> bool:
+    """Whether JSON may have a string with a secret name, headers or a query string."""
+    lower = data.lower()
+    has = lower.__contains__
+    has_hint = any(map(has, _SECRET_HINTS)) or (has(b"key") and any(map(has, _KEY_HINTS)))
+    if has_hint and _SECRET_IN_JSON.search(lower):
+        return True
+    return b'"headers"' in data or bool(_QUERY_IN_JSON.search(data) or _AUTHORIZATION_IN_JSON.search(data))
+
+
+def masked_json(value: Any) -> bytes:
+    """Serialize `mask(value)`. This saves the copy if the value has nothing to mask."""
+    data = orjson.dumps(value)
+    if has_masked_keys(data) or (b"://" in data and _may_have_secret_url(data.decode())):
+        return orjson.dumps(mask(value))
+    return data
+
+
+def mask_named(value: Any) -> Any:
+    """Return a copy of a JSON value without the values of keys whose names suggest a credential."""
+    if isinstance(value, dict):
+        return {key: MASK if _SECRET_NAME.search(str(key)) else mask_named(item) for key, item in value.items()}
+    return [mask_named(item) for item in value] if isinstance(value, (list, tuple)) else value
+
+
+def mask_response(text: str, url: str, headers: Mapping[str, object]) -> str:
+    """Mask the credentials of a request in the start of its response. Error pages often repeat the path."""
+    values = _secret_header_values(headers)
+    if _may_be_secret(url) and (match := _URL.match(url)):
+        path, query = match[3], match[4]
+        text = text.replace(query, mask_query(query))
+        values += filter(_is_secret_segment, path.split("/"))
+        values += [found[2] for found in _PARAMETER.finditer(query) if _is_secret_parameter(found)]
+    if not values:
+        return mask_text(text)
+    words = {word for value in values for word in _WORD.findall(f"{value} {unquote(value)}")}
+    for word in sorted(words, key=len, reverse=True):
+        text = text.replace(word, MASK)
+    # The text may have been cut in the middle of a credential.
+    starts = (word[:n] for word in words for n in range(4, min(len(word), len(text) + 1)))
+    cut = max(map(len, filter(text.endswith, starts)), default=0)
+    return mask_text(text[:-cut] + MASK if cut else text)
+
+
+def mask_result(result: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Mask a job's result. That of a webhook delivery has the start of the response."""
+    if isinstance(result, dict) and isinstance(text := result.get("excerpt"), str):
+        url, headers = args[0] if args else kwargs.get("url"), kwargs.get("headers")
+        if isinstance(url, str):
+            result = result | {"excerpt": mask_response(text, url, headers if isinstance(headers, dict) else {})}
+    return mask(result)
+
+
+def _secret_header_values(headers: Mapping[str, object]) -> list[str]:
+    texts = [(str(name), value) for name, value in headers.items() if isinstance(value, str)]
+    return [value for name, value in texts if _is_secret_header(name)]
+
+
+def hidden_fields(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that replace a job's own if it hides its arguments, and otherwise none."""
+    # The dashboard's stand-in for the metadata of a run is not a dict, and cannot be read.
+    if not isinstance(metadata, dict) or not isinstance(entry := metadata.get(HIDDEN_KEY), dict):
+        return {}
+    shown, names = entry.get("shown"), entry.get("metadata")
+    if not isinstance(names, list):
+        names = []
+    masked = {name: MASK for name in metadata if name in names}
+    return {"args": [MASK], "kwargs": shown if isinstance(shown, dict) else {}, "metadata": metadata | masked}
+
+
+def hide_arguments(job: Job) -> Job:
+    """Return a job without the arguments that it hides. Its checkpoint may repeat them."""
+    if not (fields := hidden_fields(job.metadata)):
+        return job
+    return replace(job, **fields, cursor=None if job.cursor is None else MASK)
+
+
+def mask_job(job: Job) -> Job:
+    """Return the job to show."""
+    job = hide_arguments(job)
+    if has_tags(job.typed):
+        args, kwargs = summarize_arguments(job.args, job.kwargs, job.typed)
+        job = replace(job, args=args, kwargs=kwargs, typed=())
+    if job.tagged_result:
+        job = replace(job, result=with_summaries(job.result), tagged_result=False)
+    errors = tuple({key: mask(value) for key, value in error.items()} for error in job.errors)
+    result = mask_result(job.result, job.args, job.kwargs)
+    args, kwargs, metadata = mask(mask_positional(job.args, job._names)), mask(job.kwargs), mask(job.metadata)
+    # A Celery message repeats the arguments as text.
+    if isinstance(metadata, dict) and "celery" in metadata and (args, kwargs) != (list(job.args), job.kwargs):
+        metadata["celery"] = MASK
+    return replace(
+        job, args=args, kwargs=kwargs, metadata=metadata, cursor=mask(job.cursor), result=result, errors=errors
+    )
+
+
+def _is_secret_segment(segment: str) -> bool:
+    return any(_DIGIT.search(part) or _UNBROKEN_TOKEN.search(part) for part in _LONG_PART.findall(segment))
+
+
+def _may_have_token(text: str) -> bool:
+    return len(text) >= len(_TOKEN) and text.encode("ascii", "replace").translate(_TOKEN_TABLE).find(_TOKEN) >= 0
+
+
+def _may_be_secret(text: str) -> bool:
+    """Return whether a URL may have a user, a query, a fragment or a token. Otherwise it has nothing to mask."""
+    return "@" in text or "?" in text or "#" in text or _may_have_token(text)
+
+
+def _may_have_secret_url(text: str) -> bool:
+    """Return whether a URL in the text may need masking.
+
+    This ignores what is outside the URLs, such as an email address. In JSON, an escape only makes a URL longer.
+    """
+    return _may_be_secret(" ".join(AFTER_SCHEME.findall(text)))
+
+
+@lru_cache(maxsize=256)
+def _is_secret_header(name: str) -> bool:
+    return name.lower() not in _PUBLIC_HEADERS and _SECRET_NAME.search(name) is not None
+
+
+def _is_secret_parameter(match: re.Match[str]) -> bool:
+    return bool(_SECRET_NAME.search((match[1] or "")[:-1]) or _UNBROKEN_TOKEN.search(match[2]))
+
+
+def _mask_url(match: re.Match[str]) -> str:
+    if not _may_be_secret(match[0]):
+        return match[0]
+    scheme, authority, path, query = match.groups()
+    if "@" in authority:
+        authority = f"{MASK}@{authority.rpartition('@')[2]}"
+    if _may_have_token(path):
+        path = "/".join(MASK if _is_secret_segment(segment) else segment for segment in path.split("/"))
+    if query:
+        query = mask_query(query)
+    return f"{scheme}{authority}{path}{query}"
+
+
+def _mask_other_query(url: re.Match[str]) -> str:
+    if url.string.endswith(("http", "https"), 0, url.start()):
+        # `_mask_url` has masked it.
+        return url[0]
+    return _QUERY.sub(lambda query: mask_query(query[0]), url[0])
+
+
+def mask_query(query: str) -> str:
+    """Mask the tokens and secret parameters of a query string."""
+    return _PARAMETER.sub(lambda match: (match[1] or "") + MASK if _is_secret_parameter(match) else match[0], query)

@@ -1,0 +1,1 @@
+"""Loads and checks the settings, including the table of dedicated workers."""

@@ -1,0 +1,1 @@
+"""The interface of stores, and the limiters and sequences that every store implements."""

@@ -1,0 +1,1 @@
+"""Checks a call against its handler's parameters, and converts its values by their annotations."""
