@@ -167,7 +167,7 @@ class ArgumentTypes:
             converter = self.beyond_json.get(self._name_of(key))
             if converter is not None and _is_plain(value):
                 path = f"args[{key}]" if type(values) is list else f"kwargs.{key}"
-                values[key] = with_extra_keys(converter.validate(value, path), value)
+                values[key] = converter.restore(value, path)
 
     def convert(
         self, args: list[Any], kwargs: dict[str, Any], typed: Sequence[object], *, validate: bool, whole: bool = False
@@ -412,18 +412,6 @@ def _is_plain(value: Any) -> bool:
     if type(value) is dict:
         return all(type(key) is str and _is_plain(item) for key, item in value.items())
     return value is None or type(value) in JSON_CLASSES or type(value) is bytes
-
-
-def with_extra_keys(value: Any, plain: Any) -> Any:
-    """Put back the keys that a TypedDict does not list, which its conversion has dropped."""
-    if type(value) is type(plain) is dict and value.keys() <= plain.keys():
-        return plain | {key: with_extra_keys(item, plain[key]) for key, item in value.items()}
-    if type(value) is type(plain) is dict and len(value) == len(plain):
-        # Its keys were converted.
-        return dict(zip(value, map(with_extra_keys, value.values(), plain.values()), strict=True))
-    if type(value) in (list, tuple) and type(plain) is list and len(value) == len(plain):
-        return type(value)(map(with_extra_keys, value, plain))
-    return value
 
 
 def summarize_arguments(

@@ -25,7 +25,6 @@ from batchq.core.formats.tagged import array_types
 from batchq.core.util.hints import form_remedy, unsendable_hint
 from batchq.core.util.scalars import is_numpy_scalar, numpy_scalar, plain_scalar
 from batchq.core.values.annotations import STANDARD_DICTS, needs_pydantic
-from batchq.core.values.arguments import with_extra_keys
 from batchq.core.values.cells import MIN_UNIX_TIME, NUMBER_KINDS, Ambiguous, convert_alone, is_null
 from batchq.core.values.containers import (
     Survey,
@@ -235,9 +234,13 @@ class Converter:
         self._check_dates(standard, decoded, path)
         return decoded
 
+    def restore(self, plain: Any, path: str) -> Any:
+        """Like `validate`, but a TypedDict keeps the keys that it does not list."""
+        return _with_extra_keys(self.validate(plain, path), plain)
+
     def read_entered(self, plain: Any, path: str) -> Any:
         """Like `validate`, for a value that a person has entered. A key that its class lacks is an error."""
-        value = with_extra_keys(self.validate(plain, path), plain)
+        value = self.restore(plain, path)
         if (field := self._lost_field(plain, value, path)) is not None:
             raise ValueError(f"{field}: its class has no such field")
         return value
@@ -382,6 +385,18 @@ _KINDS: dict[type[inspect.Type], str] = {
     inspect.TimeType: "time",
     inspect.TimeDeltaType: "duration",
 }
+
+
+def _with_extra_keys(value: Any, plain: Any) -> Any:
+    """Put back the keys that a TypedDict does not list, which its conversion has dropped."""
+    if type(value) is type(plain) is dict and value.keys() <= plain.keys():
+        return plain | {key: _with_extra_keys(item, plain[key]) for key, item in value.items()}
+    if type(value) is type(plain) is dict and len(value) == len(plain):
+        # Its keys were converted.
+        return dict(zip(value, map(_with_extra_keys, value.values(), plain.values()), strict=True))
+    if type(value) in (list, tuple) and type(plain) is list and len(value) == len(plain):
+        return type(value)(map(_with_extra_keys, value, plain))
+    return value
 
 
 def _parse_structure(value: Any) -> Any:
