@@ -5,6 +5,12 @@ import pytest
 from batchq import App, Retry
 
 
+@pytest.fixture(autouse=True)
+def default_level(caplog):
+    """An earlier test in this process may have configured logging."""
+    caplog.set_level("WARNING", logger="batchq")
+
+
 def total(invoice):
     return invoice["total_cents"]
 
