@@ -33,7 +33,7 @@ def write_xlsx(path):
 
 
 def write_parquet(path):
-    """These rows are so long that their size decides where a chunk ends."""
+    """These rows are so long that their size decides how many are sent together."""
     moments = [datetime(2026, 1, 31, 9, 30, 5, n * 500, UTC) for n in NUMBERS]
     pyarrow.parquet.write_table(pyarrow.table({"name": ["x" * 3000] * len(NUMBERS), "n": NUMBERS, "at": moments}), path)
     return ()

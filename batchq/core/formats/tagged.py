@@ -28,8 +28,6 @@ from batchq.core.util.json import orjson
 TAG = "$batchq"
 #: If a value's bytes and arrays total more, they go to a blob. As Base64, less fits the default `result_max`.
 INLINE_BYTES = 32 << 10
-#: Matches what `describe` returns.
-SUMMARY = re.compile(r"<(nan|-?inf|[^\"]*, [\d.]+ (B|KiB|MiB|GiB))>")
 
 #: The types whose bytes are their value. Those of an object array are addresses.
 _DTYPE = re.compile(r"[<>|]([biufcmMSU])([1-9]\d{0,8})(\[\w{1,12}\])?")
