@@ -76,25 +76,31 @@ class Policy:
         """Return one job's policy as it is stored. `packed` is its row from the arguments onwards."""
         fields: dict[str, Any] = {}
         if self.unique:
-            key, scopes = self._key(args, kwargs, packed), ambient.scopes
-            fields["key"] = f"{handler} {_digest(orjson.dumps(['scope', *scopes, key])) if scopes else key}"
+            key = self._key(args, kwargs, packed)
+            if ambient.scopes:
+                key = _digest(orjson.dumps(["scope", *ambient.scopes, key]))
+            fields["key"] = f"{handler} {key}"
         is_debounced = self.is_debounced
         if self.until_start or is_debounced:
             fields["start"] = True
         if is_debounced:
-            fields |= {"debounce": self.debounce_ms, "max_wait": self.max_wait_ms or self.debounce_ms * MAX_WAIT_FACTOR}
+            fields["debounce"] = self.debounce_ms
+            fields["max_wait"] = self.max_wait_ms or self.debounce_ms * MAX_WAIT_FACTOR
         if self.ttl_ms:
             fields["ttl"] = self.ttl_ms
         elif self.deadline_ms is not None:
             fields["deadline"] = self.deadline_ms
         weight = self.weight
-        if not (group := self.group and _resolve(self.group, "group", args, kwargs)):
-            group, weight = ambient.group, weight or ambient.weight
+        group = self.group and _resolve(self.group, "group", args, kwargs)
+        if not group:
+            group = ambient.group
+            weight = weight or ambient.weight
         if group:
             fields["group"] = group
             if weight and weight > 1:
                 fields["weight"] = weight
-        if sequence := self.sequence and _resolve(self.sequence, "sequence", args, kwargs):
+        sequence = self.sequence and _resolve(self.sequence, "sequence", args, kwargs)
+        if sequence:
             fields["sequence"] = sequence
             if self.halt:
                 fields["halt"] = True

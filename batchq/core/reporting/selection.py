@@ -332,8 +332,10 @@ class Selection:
 
     def wants_outline(self, job: Outline, now_ms: int) -> bool:
         """Apply the fields that need only an outline."""
-        if self.job not in (None, job.job) and not (self.short_names and job.job.endswith(f".{self.job}")):
-            return False
+        if self.job not in (None, job.job):
+            has_short_name = self.short_names and job.job.endswith(f".{self.job}")
+            if not has_short_name:
+                return False
         if self.older_than_ms is not None and job.since_ms > now_ms - self.older_than_ms:
             return False
         if self.since_ms is not None:
@@ -346,7 +348,9 @@ class Selection:
             return False
         if (self.status or self.waits_for) and not job.may_have_status:
             return False
-        return self.batch in (None, job.batch) and self.suspended in (None, job.is_suspended)
+        if self.batch not in (None, job.batch):
+            return False
+        return self.suspended in (None, job.is_suspended)
 
     def wants(self, job: Job, now_ms: int) -> bool:
         """Return whether the job is known to match. `now_ms` is the store's time."""
