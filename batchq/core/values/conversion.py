@@ -9,7 +9,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import cache, cached_property, partial
 from itertools import filterfalse
@@ -445,7 +445,18 @@ def _members(expected: Any) -> list[Any]:
         return _members(expected.type)
     if type(expected) is inspect.UnionType:
         return [member for one in expected.types for member in _members(one)]
+    if type(expected) is inspect.CustomType and (real := _real_date_class(expected.cls)):
+        # msgspec recognizes only the classes that the datetime module has at the moment.
+        return [inspect.DateTimeType() if issubclass(real, datetime) else inspect.DateType()]
     return [expected]
+
+
+def _real_date_class(kind: Any) -> Any:
+    """Return `date` or `datetime` for that class or for freezegun's replacement of it, and None for any other."""
+    if not isinstance(kind, type) or not issubclass(kind, date):
+        return None
+    real = kind.__bases__[0] if kind.__module__ == "freezegun.api" else kind
+    return real if real.__module__ == "datetime" else None
 
 
 def _can_decode(expected: Any) -> bool:
@@ -523,6 +534,8 @@ def _encode_hook(value: Any) -> Any:
         return str.__str__(value)
     if isinstance(value, PurePath):
         return str(value)
+    if real := _real_date_class(kind):
+        return real.fromisoformat(value.isoformat())
     for base in (int, float):
         if isinstance(value, base):
             return base(value)
@@ -543,6 +556,8 @@ def _decode_hook(kind: Any, plain: Any) -> Any:
         return _converter_of(kind).decode(plain, "$")
     if is_numpy_scalar(kind):
         return numpy_scalar(kind, plain)
+    if real := _real_date_class(kind):
+        return msgspec.convert(plain, real)
     if isinstance(kind, type) and type(plain) in (str, int, float) and issubclass(kind, (PurePath, type(plain))):
         if issubclass(kind, PurePath) and "://" in str(plain):
             raise ValueError("expected a path, found a URL, which a Path would change; annotate str")
