@@ -1,5 +1,11 @@
 """A job that its limits allow does start. See `progress/__init__.py`.
 
+On seeded workloads, each handler must start at least 90% as many jobs as under a reference scheduler, at most six
+minutes later. While their limits allow another job, the jobs of a handler or key must not be passed over for more than
+two minutes, or six after a change of limits. A job is passed over if a worker stays idle, or starts a job that should
+come after it. These figures hold for those workloads, and do not bound the wait of a single job. If other jobs use up a
+queue's rate, a handler with a lock can fall somewhat short of the 90%.
+
 To try other seeds, set BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
 
 The promise has these rare exceptions, which docs/guarantees.md only summarizes:
