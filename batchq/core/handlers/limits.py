@@ -65,6 +65,13 @@ class Breaker:
 
     Keep `reset` much shorter than `give_up`. If a backlog opens the circuit again, its jobs are paced. A pace cannot
     follow a quota that resets at fixed times, and adapts poorly if `failures` is below 3.
+
+    `give_up` starts again after a requeue or a durable wait, and the job's own `expires` replaces it. A circuit that an
+    operator has opened ends no jobs until a probe fails. One bad job cannot keep a circuit open, but twenty with a
+    higher priority than all others can.
+
+    A circuit ignores crashes, cancellations, snoozes and released jobs. An exception that `unrelated` accepts or that
+    `counts` rejects always uses an attempt, as does any failure in eager mode.
     """
 
     failures: int = 5
@@ -136,6 +143,14 @@ class Limit:
 
     A rate of more than 1,000 jobs is spread over its period. To allow the whole quota at once, give each job a cost of
     1.
+
+    A cost is computed at each claim and rounded up, so a durable job pays each time that it resumes. An exception, or
+    anything but a number of at least 0, is a failed attempt. A job that is released before its start usually gets its
+    cost back, but one that expires does not. Cheaper jobs cannot starve a costly one, unless they have a higher
+    priority. A job with several limits has room saved only at the limit where it waits.
+
+    A backlog can move between two limits of one handler, at one claim for each move, so prefer one `Limit` with both
+    a `rate` and a `limit`.
     """
 
     rate: str | None = None
