@@ -52,6 +52,15 @@ def send_as_advised(annotation, value):
     return send(annotation, follow(refusal.value, value))
 
 
+@pytest.mark.parametrize("annotation", [Any, str])
+def test_lazy_text_is_refused_with_its_remedy(annotation):
+    require("django")
+    from django.utils.functional import lazystr
+
+    with pytest.raises(TypeError, match=r"send str\(value\) for lazy text"):
+        send(annotation, lazystr("Your order"))
+
+
 @pytest.fixture(params=["werkzeug", "django"])
 def form(request):
     require(request.param)

@@ -107,6 +107,7 @@ _DATA_TYPES = {
     "numpy.complexfloating": "send [value.real, value.imag]",
     "numpy.longdouble": "send str(value), or float(value) to round it",
     "numpy.bytes_": "send value.decode() or base64 text",
+    "django.Promise": "send str(value) for lazy text, such as a translation",
     "stripe.StripeObject": "send value.to_dict() for a parameter of type dict",
 }
 
