@@ -27,7 +27,7 @@ if os.environ["BATCHQ_URL"].startswith("spool:"):
         store.sweep_inbox()
     else:
         from pathlib import Path
-        from batchq.core.storage import store as core
+        from batchq.core import store as core
         from batchq.spool.drain import DatabaseDrain
         retention = core.RetentionPeriods() if hasattr(core, "RetentionPeriods") else core.Limits()  # Renamed in 0.4.0
         DatabaseDrain(store, Path(os.environ["BATCHQ_SPOOL"]), retention).run()

@@ -8,10 +8,11 @@ from tests.support.dependencies import require
 
 from .deployment import V0_5, Deployment, has_commit, releases_since
 from .scenario_0_5 import COMMANDS
-from .snapshot import restore
+from .snapshot import recorded, restore
 from .variants import oldest_in_gate
 
-pytestmark = [pytest.mark.process, pytest.mark.parametrize("release", oldest_in_gate(releases_since(V0_5)))]
+pytestmark = pytest.mark.process
+each_release = pytest.mark.parametrize("release", oldest_in_gate(releases_since(V0_5)))
 
 RUN_COMMANDS = """
 import json, subprocess, sys
@@ -52,6 +53,7 @@ run(*sys.argv[1:])
 """
 
 
+@pytest.mark.parametrize("release", oldest_in_gate(recorded("0_5")))
 def test_recorded_results_are_not_computed_again(tmp_path, release):
     deployment = Deployment(tmp_path)
     restore(f"{release}-spool-0_5", deployment)
@@ -60,6 +62,7 @@ def test_recorded_results_are_not_computed_again(tmp_path, release):
     assert sorted(deployment.runs()) == ["ann", "cy"]
 
 
+@each_release
 def test_results_of_a_program_are_kept_unless_it_has_changed(tmp_path, release):
     """The release runs here, because the fingerprint of a program depends on the versions of Python and libraries."""
     if not has_commit(release):
@@ -99,6 +102,7 @@ list(batchq.map(predict, sys.argv[1:], processes=1, resume="resume"))
 """
 
 
+@each_release
 def test_folder_of_a_function_with_padded_records_is_accepted(tmp_path, release):
     if not has_commit(release):
         pytest.skip(f"needs git and a history that contains commit {release}")
