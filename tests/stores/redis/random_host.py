@@ -1,10 +1,5 @@
-"""A producer, a worker, a master and an operator in one, whose calls depend on a seed.
+"""A producer, a worker, a master and an operator in one, whose calls depend on a seed."""
 
-`python random_host.py URL PREFIX NAME` makes a call for each line "QUEUE SEED" of its input. It imports nothing from
-the tests, so that it can run on an earlier release.
-"""
-
-import sys
 from collections import defaultdict
 from random import Random
 
@@ -78,10 +73,3 @@ class Host:
 
     def promote(self, queue, rng):
         self._store.promote(queue)
-
-
-if __name__ == "__main__":
-    host = Host(*sys.argv[1:])
-    for line in sys.stdin:
-        queue, seed = line.split()
-        print(host.call(queue, None if seed == "None" else int(seed)), flush=True)

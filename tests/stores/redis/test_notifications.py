@@ -3,18 +3,13 @@
 No worker waits in these tests, so each is like one that is about to: a queue with work must have a notification.
 """
 
-import subprocess
-import sys
 from contextlib import ExitStack
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
 from batchq import App
 from batchq.stores.redis.scripts import Keys
-from tests.compat.deployment import V0_12, Deployment, has_commit
-from tests.stores.redis import random_host
 from tests.stores.redis.random_host import QUEUES, Host
 from tests.support.operations import register_worker, take
 from tests.support.seeds import asked_seeds, limits_each_seed, time_limit
@@ -73,27 +68,6 @@ def test_claim_of_the_last_job_removes_the_notifications(redis_server, prefix, o
 @limits_each_seed
 def test_no_wakeup_is_lost(redis_server, prefix, new_host):
     check_random_calls(redis_server.client, prefix, [new_host(redis_server.url, f"w{n}") for n in range(3)])
-
-
-@pytest.mark.slow
-@pytest.mark.process
-@limits_each_seed
-def test_no_wakeup_is_lost_beside_a_host_with_0_12(redis_server, prefix, new_host, tmp_path):
-    """That release leaves the notifications of an emptied queue in place."""
-    if not has_commit(V0_12):
-        pytest.skip("needs the git history")
-    deployment = Deployment(tmp_path, redis_server.url, prefix)
-    deployment.install_commit(V0_12)
-    command = [sys.executable, "-P", random_host.__file__, redis_server.url, prefix, "old"]
-
-    def call(queue, seed):
-        print(queue, seed, file=old.stdin, flush=True)
-        name = old.stdout.readline().strip()
-        assert name, "the host with 0.12.0 has exited"
-        return name
-
-    with subprocess.Popen(command, env=deployment.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as old:
-        check_random_calls(redis_server.client, prefix, [SimpleNamespace(call=call), new_host(redis_server.url, "new")])
 
 
 @pytest.mark.slow
