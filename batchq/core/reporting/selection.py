@@ -252,7 +252,10 @@ def _finder(text: str) -> Callable[[Iterable[str], str], bool]:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """A job filter. A job matches if it passes every field that is not None."""
+    """A job filter. A job matches if it passes every field that is not None.
+
+    An empty `batch`, `job_group` or `sequence` selects the jobs that have none. `App.purge` refuses other empty texts.
+    """
 
     job: str | None = None
     """The handler's name."""
