@@ -22,7 +22,9 @@ AFTER_STOP = {
     "wraps_snooze": "delayed",
 }
 AFTER_TIMEOUT = dict.fromkeys(("passes", "replaces", "wraps", "swallows", "snooze"), "timed out") | {"dead": "dead"}
-OUTCOMES = {"shutdown": AFTER_STOP, "checkpoint": AFTER_STOP, "timeout": AFTER_TIMEOUT}
+#: The work after the checkpoint may not have been done.
+AFTER_CHECKPOINT = AFTER_STOP | {"swallows": "returned"}
+OUTCOMES = {"shutdown": AFTER_STOP, "checkpoint": AFTER_CHECKPOINT, "timeout": AFTER_TIMEOUT}
 #: No signal reaches a thread, and a batch handler has no checkpoints.
 KINDS = {
     "shutdown": ("plain", "await", "task", "step", "astep", "batch", "bisect"),
