@@ -35,6 +35,11 @@ async def abandons_session():
         raise ConnectionError
 
 
+@app.job(result=True)
+def ping():
+    pass
+
+
 async def after_release(action):
     while not os.path.exists("release"):
         await asyncio.sleep(0.01)
@@ -67,8 +72,10 @@ def test_abandoned_session_closes_and_a_task_of_a_start_hook_runs(rig):
 def test_worker_is_replaced_if_a_task_blocks_its_idle_loop(rig):
     rig.app(APP % "lambda: time.sleep(3600)" + override("batchq.worker.live_logs", INTERVAL_S=0.05))
     pool = rig.start("--timeout", "1s", "--grace", "0")
-    # Released sooner, the task would block the start hook instead.
-    [blocked] = rig.until(lambda: pool.registered("default"), "the worker has booted")
+    [blocked] = pool.workers()
+    # A worker registers before its start hooks run, and the task must not block those.
+    rig.enqueue("ping")
+    rig.until_counts(completed=1)
     rig.release()
     rig.until(lambda: pool.registered("default") not in ([], [blocked]), "another worker has started")
     assert "blocked the idle event loop" in pool.lines("worker_failed")[0]

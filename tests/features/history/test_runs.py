@@ -49,7 +49,8 @@ def test_each_attempt_is_recorded_as_a_run():
 def test_runs_can_be_searched_and_filtered():
     app, bill = make_app()
     with app.testing() as harness:
-        first = bill.enqueue(1, note='Straße "7" {x}').id
+        # Two generated ids can differ only in the case of a letter, which a search ignores.
+        first = bill.options(job_id="first-bill").enqueue(1, note='Straße "7" {x}').id
         harness.run_for(100)
         second = bill.options(group="a{b}").enqueue(2, fails=2).id
         harness.run_for(100)
