@@ -50,6 +50,8 @@ FIGURES = (
 #: The rows of `by_size`.
 SIZES = (
     Figure("jobs_per_cpu_s", "drain", "100 bytes"),
+    Figure("prompt_jobs_per_cpu_s", "prompt", "A prompt with `max_tokens`, 800 bytes"),
+    Figure("record_jobs_per_cpu_s", "record", "A record with URLs, 850 bytes"),
     Figure("order_jobs_per_cpu_s", "order", "An order, 1.5 KB"),
     Figure("push_jobs_per_cpu_s", "push", "A push event, 7 KB"),
     Figure("pull_request_jobs_per_cpu_s", "pull_request", "A pull request event, 21 KB"),

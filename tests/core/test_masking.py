@@ -20,6 +20,8 @@ from batchq.features.history.queries import RunFilter, find
         ("https://example.org/hooks/order-events?shop=7&empty=", None),
         ("https://example.org/3f2b8c1e-5d4a-4b6f-9c7e-1a2b3c4d5e6f", "https://example.org/***"),
         ("https://example.org/in/k3y_of-the_shop-in_Berlin/new", "https://example.org/in/***/new"),
+        ("https://example.org/products/Blue-running-shoes-size-42/phone15-pro-max-256gb-v2", None),
+        ("https://example.org/cards/1234-5678-9012-3456-7890", "https://example.org/cards/***"),
         ("https://example.org/blog/how-we-made-the-queue-fast/2026", None),
         ("https://example.org/orders?id=3f2b8c1e-5d4a-4b6f-9c7e-1a2b3c4d5e6f", None),
         (
@@ -147,3 +149,24 @@ def test_celery_message_does_not_repeat_a_masked_argument():
     metadata = {"celery": {"envelope": [{"kwargsrepr": "{'password': 'tulip'}"}]}, "tenant": "acme"}
     assert mask_job(replace(job, metadata=metadata)).metadata == {"celery": "***", "tenant": "acme"}
     assert mask_job(replace(job, metadata=metadata, kwargs={"user": "ada"})).metadata == metadata
+
+
+@pytest.mark.parametrize("ending", masking._SECRET_ENDINGS)
+@pytest.mark.parametrize("suffix", ["", " ", "2", "_1", "_confirm", "Confirmation", "_id", "s"])
+def test_scan_of_a_row_finds_exactly_the_secret_names(ending, suffix):
+    name, is_secret = f"new_{ending.title()}{suffix}", suffix not in ("_id", "s")
+    assert masking.is_secret_name(name) == is_secret
+    assert masking.has_masked_keys(orjson.dumps({name: "tulip"})) == is_secret
+    assert masking.has_masked_keys(orjson.dumps({"names": f"user {name.replace(' ', '')} n"})) == is_secret
+
+
+def test_patterns_that_scan_every_job_start_with_a_literal():
+    """A budget of lines cannot see the time that a pattern takes."""
+    patterns = masking._NAMES_IN_JSON, masking._QUERY_IN_JSON, masking._AUTHORIZATION_IN_JSON
+    for one in (*masking._SECRET_KEYS.values(), *patterns):
+        assert one.pattern[:3].strip(b'"').isalpha()
+
+
+def test_search_for_a_password_ends_at_the_next_url():
+    urls = "redis://one:6379,redis://two:6379,redis://ann:{}@three"
+    assert masking.mask_passwords(urls.format("p/a@ss")) == urls.format("***")

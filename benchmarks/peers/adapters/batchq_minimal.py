@@ -4,7 +4,7 @@ PACKAGES = ()
 ABOUT = {"default": "batchq start -n N --history minimal"}
 BEST: dict[str, str] = {}
 NOTE = "The history has no arguments, results, error messages or log lines."
-ASKED = ("drain", "order", "push", "pull_request")
+ASKED = ("drain", "prompt", "record", "order", "push", "pull_request")
 
 from peers.adapters import batchq  # noqa: E402
 
