@@ -160,6 +160,17 @@ def test_commands_use_the_apps_store_when_no_url_is_set(run: Run, shop: Path, tm
     run("status", env={"BATCHQ_URL": "", "BATCHQ_APP": "nothing:app"}).ended(3, "--url")
 
 
+@pytest.mark.parametrize("flags", [(), ("--app", "broken:app")])
+def test_import_is_refused_if_its_app_cannot_be_loaded(run: Run, here: Path, flags: tuple[str, ...]) -> None:
+    (here / "broken.py").write_text("import os\nKEY = os.environ['SHOP_KEY']\n")
+    (here / "rows.csv").write_text("number,paid\n1,false\n")
+    command, env = ("import", "rows.csv", "--job", "load"), {"BATCHQ_APP": "broken:app"}
+    run(*command, *flags, env=env).ended(2, "SHOP_KEY", "Nothing was imported")
+    assert not run("jobs", "--json").ended(0).out
+    run(*command, "--no-check", env=env).ended(0)
+    assert run("jobs", "--json").ended(0).json["job"] == "load"
+
+
 ORDERS = """
 from batchq import App, current_job
 
@@ -209,6 +220,6 @@ def test_src_layout_is_reported_once_with_a_remedy(run: Run, here: Path, monkeyp
     (here / "src/stock.py").write_text("import batchq\napp = batchq.App()\n@app.job\ndef load(count: int): ...\n")
     (here / "rows.csv").write_text("count\n1\n")
     command, env = ("import", "rows.csv", "--job", "load", "--types", "handler"), {"BATCHQ_APP": "stock:app"}
-    assert run(*command, env=env).ended(3).err.count("PYTHONPATH=src") == 1
+    assert run(*command, env=env).ended(2).err.count("PYTHONPATH=src") == 1
     monkeypatch.syspath_prepend(here / "src")
     assert "1 jobs enqueued" in run(*command, env=env).ended(0).out
