@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from batchq.core.settings import config
 from tests.support.program import Program
 
 TASKS = """
@@ -116,3 +117,45 @@ def test_marker_keeps_session_fixtures_in_memory_and_warns_of_an_early_import(tm
     assert ("1 passed, 1 warning in" if warns else "1 passed in") in output
     assert ("the fixture 'database' changed DATABASE" in output) == warns
     assert not (tmp_path / "spool").exists()
+
+
+UNMARKED = """
+import subprocess, sys
+from tasks import app, divide
+
+def test_pool_of_the_test_runs_its_jobs():
+    assert app.settings.url is None
+    divide.enqueue(1)
+    subprocess.run([sys.executable, "-m", "batchq", "start", "-n", "1", "--burst"], check=True)
+    assert app.store.stats("default").totals["completed"] >= 1
+    divide.enqueue(2)
+"""
+
+
+@pytest.mark.process
+def test_temporary_spool_replaces_the_store_of_the_project(tmp_path):
+    project = '[tool.batchq]\napp = "tasks"\nurl = "spool:real"\n'
+    files = {"tasks.py": TASKS.partition("app.schedule")[0], "test_tasks.py": UNMARKED, "pyproject.toml": project}
+    program = Program(tmp_path, files | {"conftest.py": "import tasks\ntasks.app.settings"}, BATCHQ_URL="")
+    program.run("-m", "pytest", "--disable-plugin-autoload", "-p", "batchq.pytest_plugin")
+    assert not (tmp_path / "real").exists()
+
+
+@pytest.mark.parametrize(
+    ("root", "scratch", "given", "is_replaced"),
+    [
+        ("shop", "", {}, True),
+        ("shop/tests", "", {}, True),
+        ("", "", {}, True),
+        ("shop", "", {"BATCHQ_SPOOL": "/fallback"}, True),
+        ("shop", "", {"BATCHQ_URL": "redis://ci"}, False),
+        ("other", "", {}, False),
+        ("", "shop", {}, False),
+    ],
+)
+def test_only_a_store_that_the_tested_project_selects_is_replaced(tmp_path, root, scratch, given, is_replaced):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/pyproject.toml").write_text('[tool.batchq]\nurl = "redis://real"\n')
+    tests = f"/temporary\n{tmp_path.resolve() / root}\n{scratch and tmp_path.resolve() / scratch}"
+    settings = config.load(environ=given | {"BATCHQ__TESTS": tests}, cwd=tmp_path / "shop")
+    assert (settings.store_url == "spool:/temporary") == is_replaced

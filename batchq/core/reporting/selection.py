@@ -254,7 +254,7 @@ def _finder(text: str) -> Callable[[Iterable[str], str], bool]:
 class Selection:
     """A job filter. A job matches if it passes every field that is not None.
 
-    An empty `batch`, `job_group` or `sequence` selects the jobs that have none. `App.purge` refuses other empty texts.
+    An empty `batch`, `job_group` or `sequence` selects the jobs that have none. `App.purge` refuses any empty text.
     """
 
     job: str | None = None
