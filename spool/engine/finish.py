@@ -65,8 +65,6 @@ def completed(
             records.save_note(tx, job, result=outcomes[job.id].result)
         tx.db.executemany(_KEEP, [(COMPLETED, tx.now + keep_ms[job.id], job.noted, job.seq) for job in retained])
         tx.counters["n_completed"] += len(retained)
-        # An older master deletes a retained job without remembering its id.
-        _remember(tx, retained, retention)
         jobs = [job for job in jobs if job.id not in keep_ms]
     _delete(tx, jobs, in_use, retention)
 

@@ -1,4 +1,4 @@
-"""The defaults of every app, except those of imports, Django and Celery, and the argument that once selected them."""
+"""The defaults of every app, except those of imports, Django and Celery."""
 
 import pytest
 
@@ -9,15 +9,9 @@ from tests.webhooks.deliveries import SECRET
 from tests.webhooks.deliveries import receiver as receiver
 
 
-@pytest.mark.parametrize("value", ["0.17", "0.18", "0.19"])
-def test_value_of_the_present_behavior_has_no_effect(value):
-    assert App("memory:", defaults=value).settings == App("memory:").settings
-
-
-@pytest.mark.parametrize("value", ["0.16", "0.15", "0.9", 0.17, True, "", "latest", "0.17.0"])
-def test_other_value_is_refused_with_the_upgrade_step(value):
-    with pytest.raises(ConfigError, match=r'"Action needed" for 0\.19\.0'):
-        App(defaults=value)
+def test_defaults_argument_is_refused_with_the_upgrade_step():
+    with pytest.raises(ConfigError, match=r'remove it.*"Action needed" for 0\.19\.0'):
+        App(defaults="0.17")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The defaults under Django, and `BATCHQ["DEFAULTS"]`, which has no effect."""
+"""The defaults under Django."""
 
 import django
 import pytest
@@ -13,7 +13,7 @@ SECRET_KEY = "test"
 INSTALLED_APPS = ["batchq.django"]
 DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}}}
 TASKS = {{"default": {{"BACKEND": "batchq.django.backend.BatchqBackend"}}}}
-BATCHQ = {{"DEFAULTS": {value!r}}}
+BATCHQ = {value!r}
 """
 TASKS = """
 from {api} import task
@@ -57,18 +57,18 @@ def site(folder, value):
     return Program(folder, files, DJANGO_SETTINGS_MODULE="settings")
 
 
-@pytest.mark.parametrize("value", [None, "0.17"])
-def test_task_waits_for_the_commit(tmp_path, value):
+def test_task_waits_for_the_commit(tmp_path):
     if django.VERSION < (6,):
         require("django_tasks")
-    done = site(tmp_path, value).run("-c", IN_TRANSACTIONS)
+    done = site(tmp_path, {}).run("-c", IN_TRANSACTIONS)
     assert (done.stdout, done.stderr) == ("[['committed']]\n", "")
 
 
-def test_earlier_value_is_reported_at_startup(tmp_path):
-    error = site(tmp_path, "0.16").run("-c", "import django; django.setup()", code=1).stderr
-    assert "ImproperlyConfigured: Invalid BATCHQ setting: defaults: '0.16' is not supported" in error
+def test_defaults_key_is_refused_at_startup(tmp_path):
+    error = site(tmp_path, {"DEFAULTS": "0.17"}).run("-c", "import django; django.setup()", code=1).stderr
+    assert "ImproperlyConfigured: Invalid BATCHQ setting: " in error
+    assert "remove it" in error
 
 
 def test_webhook_can_be_registered_before_the_settings_are_loaded(tmp_path):
-    assert site(tmp_path, None).run("-c", EARLY_WEBHOOK).stderr == ""
+    assert site(tmp_path, {}).run("-c", EARLY_WEBHOOK).stderr == ""

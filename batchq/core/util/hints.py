@@ -92,7 +92,7 @@ SETTINGS = {
     **dict.fromkeys(("backend", "result_backend"), "remove it; results are kept in the store that url names"),
     "include": f"remove it, and {IMPORT_HANDLERS}",
     "max_retries": "use max_attempts, which includes the first attempt",
-    "defaults": "it has no effect, so remove it",
+    "defaults": 'remove it; if it is below "0.17", first follow "Action needed" for 0.19.0 in the changelog',
 }
 _OR_PATH = "or save large data to a file and send its path"
 _DATA_TYPES = {
