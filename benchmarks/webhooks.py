@@ -12,7 +12,10 @@ The second case has 20 receivers, of which one is down and one answers after two
 and without them. Each receiver is a host with the default limits; on Redis, batchq also runs with all 20 on one host.
 That host allows 200 deliveries at a time, and its receiver that is down answers 503.
 
-In the third case, one worker runs 200 jobs at a time that only sleep, which shows the overhead of the queue alone.
+The third case runs a plain `batchq start -n 2` with the defaults of `webhooks.register`. Two of 20 hosts never answer.
+The rate of the other 18 is compared with their rate alone, and the target is 0.8.
+
+In the fourth case, one worker runs 200 jobs at a time that only sleep, which shows the overhead of the queue alone.
 
 Other queues run the first two cases with the same processes and concurrency; see peers/delivery.py.
 
@@ -26,6 +29,7 @@ import argparse
 import asyncio
 import multiprocessing
 import os
+import signal
 import socket
 import sys
 import time
@@ -35,6 +39,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import hooks
+import hooks_plain
 import psutil
 import receiving
 import rig
@@ -47,6 +52,8 @@ WORKERS, HOSTS, RECEIVERS = 2, 10, 20
 #: The concurrency of the worker whose jobs only sleep.
 SLEEPERS = 200
 LATENCY_S, SLOW_S, ERRORS = 0.05, 2.0, 0.05
+#: A host that takes this long never answers during a run.
+HANGING_S = 3600.0
 #: Name -> the adapter and the key of its configuration.
 PEERS = {
     "arq": ("arq", "deliver"),
@@ -89,12 +96,14 @@ class Run(NamedTuple):
 
 
 @contextmanager
-def receiver(good: int, *, slow: int = 0, dead: int = 0, shared: bool = False) -> Iterator[Hosts]:
+def receiver(
+    good: int, *, slow: int = 0, dead: int = 0, shared: bool = False, slow_s: float = SLOW_S, errors: float = ERRORS
+) -> Iterator[Hosts]:
     sockets = [socket.create_server(("127.0.0.1", 0), backlog=512) for _ in range(1 if shared else good + slow)]
     context = multiprocessing.get_context("fork")
-    latencies = [LATENCY_S] * good + [SLOW_S] * slow + [None] * dead
+    latencies = [LATENCY_S] * good + [slow_s] * slow + [None] * dead
     delivered = context.Array("Q", len(latencies), lock=False)
-    process = context.Process(target=hooks.receive, args=(sockets, latencies, ERRORS, delivered), daemon=True)
+    process = context.Process(target=hooks.receive, args=(sockets, latencies, errors, delivered), daemon=True)
     process.start()
     # A bound socket that does not listen reserves its port and refuses connections.
     closed = [socket.socket() for _ in range(dead)]
@@ -148,6 +157,21 @@ def run_batchq(new_url: Callable[[], str], limits: tuple[int, int], jobs: int, h
         wasted = sum(job.attempt for job in hooks.app.jobs(limit=jobs) if job.args[0] in hosts.dead)
     hooks.app.close()
     return run._replace(wasted=wasted)
+
+
+def run_plain_pool(url: str, jobs: int, hosts: Hosts) -> Run:
+    app, urls = hooks_plain.app, hosts.all
+    app.configure({"url": url})
+    app.pause("webhooks")
+    hooks_plain.deliver.enqueue_many((urls[n % len(urls)], {"n": n}) for n in range(jobs))
+    with rig.workers(url, WORKERS, app, module="hooks_plain") as master:
+        rig.wait_until(lambda: app.store.leases("webhooks").ends, "a worker serves the deliveries")
+        app.resume("webhooks")
+        run = timed(hosts, jobs)
+        # A stop would wait for the hanging requests.
+        master.send_signal(signal.SIGQUIT)
+    app.close()
+    return run
 
 
 def run_peer(args: argparse.Namespace, name: str, jobs: int, hosts: Hosts) -> Run:
@@ -251,6 +275,20 @@ def report_bad_hosts(
     rig.row(store, f"{name}: 2 bad of {RECEIVERS} {'on one host' if shared else 'hosts'}", *cells)
 
 
+def report_hanging_hosts(store: str, new_url: Callable[[], str], jobs: int, repeat: int) -> None:
+    hanging = RECEIVERS // 10
+    good = RECEIVERS - hanging
+    beside, shares = [], []
+    for _ in range(repeat):
+        # The default delay of a retry is longer than a run, so the good hosts never fail.
+        run = against(partial(run_plain_pool, new_url(), jobs), good, slow=hanging, slow_s=HANGING_S, errors=0)
+        alone = against(partial(run_plain_pool, new_url(), jobs * good // RECEIVERS), good, errors=0)
+        beside.append(run)
+        shares.append(alone.seconds / run.seconds)
+    case = f"batchq -n 2: {hanging} of {RECEIVERS} hosts hang"
+    rig.row(store, case, duration(beside), f"{rig.middle(shares):.2f} x the rate without")
+
+
 def measure_sending(args: argparse.Namespace, store: str, new_url: Callable[[], str]) -> None:
     jobs = args.jobs
     ideal_s = jobs * (1 + ERRORS) * LATENCY_S / (WORKERS * CONCURRENCY)
@@ -262,6 +300,7 @@ def measure_sending(args: argparse.Namespace, store: str, new_url: Callable[[], 
     report_bad_hosts(store, "batchq", partial(run_batchq, new_url, (20, 10)), jobs, args.repeat)
     if store == "redis":
         report_bad_hosts(store, "batchq", partial(run_batchq, new_url, (200, 10)), jobs, args.repeat, shared=True)
+    report_hanging_hosts(store, new_url, jobs, args.repeat)
     report(store, "batchq: jobs that only sleep", [run_sleepers(new_url(), jobs)], jobs * hooks.CALL_S / SLEEPERS)
     for name in args.peers if store == "redis" else ():
         theirs = partial(run_peer, args, name)

@@ -6,7 +6,7 @@
 The data is in the folder var, beside this file. Delete it to start afresh, or before you choose another PORT.
 
 In production, import `service` and create the tables of `Base.metadata`, which then include the outbox. Run
-`batchq start -n 1 --concurrency 200 service:app`, serve `portal:web`, and call `service.publish`. On several hosts, set
+`batchq start service:app`, serve `portal:web`, and call `service.publish`. On several hosts, set
 BATCHQ_URL to one Redis and WEBHOOKS_DATABASE_URL to one PostgreSQL database.
 """
 

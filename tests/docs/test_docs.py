@@ -243,7 +243,7 @@ def check_webhooks(reader: Reader, receiver: Receiver) -> None:
     [run] = app.runs("evt-3")
     assert (run.handler, run.outcome) == ("deliver", "completed")
     assert "deliver" in reader.outputs["batchq runs --search evt-3"]
-    reader.type("batchq start -n 1 --concurrency 200 --burst")
+    reader.type("batchq start -n 1 --burst")
     assert {got.body for got in receiver.got} == {b'{"event":"paid"}', b"<paid/>"}
     with app.testing() as jobs:
         reader.namespace["deliver"].enqueue(f"{receiver.url}/hook", "hello")

@@ -47,7 +47,8 @@ def handler_mistakes(registry: Registry, settings: Settings, *, is_pool: bool) -
                 f"{', '.join(unusable)}. Annotate one supported type that is imported at run time, or Any."
             )
             yield Mistake("unusable_annotation", spec.name, why)
-        if spec.queue in served and _ignores_concurrency(spec, settings, is_pool=is_pool):
+        is_delivery = spec.name in registry.deliveries
+        if spec.queue in served and not is_delivery and _ignores_concurrency(spec, settings, is_pool=is_pool):
             lacking = "a concurrency in its dedicated entry" if settings.entry_for(spec.queue) else "--concurrency"
             why = (
                 f"concurrency={spec.concurrency} has no effect on {spec.name}: it applies within one worker, which "

@@ -1,0 +1,49 @@
+"""Closing a circuit by hand retries its failed deliveries."""
+
+import pytest
+
+from batchq import App, ConfigError
+from batchq.webhooks import register
+from tests.webhooks.deliveries import open_circuits
+
+URL = "http://127.0.0.1/a"
+
+
+def fail(url):
+    raise ConnectionError
+
+
+@pytest.mark.parametrize(
+    ("name", "states"),
+    [
+        (URL, ["pending", "delayed", "delayed"]),
+        ("deliver/endpoint:127.0.0.1:80/a", ["pending", "delayed", "delayed"]),
+        ("deliver:127.0.0.1:80", ["pending", "pending", "delayed"]),
+        ("other", ["delayed", "delayed", "delayed"]),
+    ],
+)
+def test_only_the_failed_deliveries_of_that_circuit_become_due(name, states):
+    app = App("memory:")
+    deliver = register(app, secrets=fail, backoff=["6h"])
+    with app.testing(raises=False) as jobs:
+        refs = [deliver.enqueue(URL, {}), deliver.enqueue(f"{URL}b", {}), deliver.enqueue_in("1d", URL, {})]
+        jobs.run_pending()
+        assert app.close_circuit(name, "webhooks") == states.count("pending")
+        assert [ref.status() for ref in refs] == states
+
+
+def test_url_closes_a_circuit_whose_key_is_in_the_body():
+    app = App("memory:")
+    deliver = register(app, secrets=fail, backoff=["6h"], key=lambda url, body: body["customer"])
+    with app.testing(raises=False) as jobs:
+        deliver.enqueue(URL, {"customer": "acme"})
+        jobs.run_pending()
+        for customer in ("acme", "globex"):
+            app.open_circuit(f"deliver/endpoint:{customer}", "webhooks", "1h")
+        assert app.close_circuit(URL, "webhooks") == 1
+        assert open_circuits(app) == ["deliver/endpoint:globex"]
+
+
+def test_url_needs_the_delivery_handler():
+    with pytest.raises(ConfigError, match="BATCHQ_APP"):
+        App("memory:").close_circuit(URL, "webhooks")
