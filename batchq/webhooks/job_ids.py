@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from batchq.app import App
 from batchq.errors import ConfigError
 
 
 class LastDelivery:
     """Remembers only one call, because a later one may repeat a delivery whose endpoint has a new URL."""
 
-    def __init__(self) -> None:
+    def __init__(self, app: App) -> None:
+        self._app = app
         self._last: tuple[object, str, object] = None, "", None
 
-    def check(self, place: object, job_id: str, url: object) -> None:
-        """Raise ConfigError if the previous delivery had this id and another URL. Ids are unique within `place`."""
+    def check(self, queue: str, job_id: str, url: object) -> None:
+        """Raise ConfigError if the previous delivery had this id and another URL."""
+        place = self._app.producer.harness, self._app.settings.store_url, queue
         last_place, last_id, last_url = self._last
         if (place, job_id) == (last_place, last_id) and url != last_url:
             raise ConfigError(
