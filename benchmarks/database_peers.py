@@ -1,4 +1,4 @@
-"""The other Python loaders of database.py. Usage: database_peers.py LOADER FILE"""
+"""The other Python loaders of database.py and feeds.py. Usage: database_peers.py LOADER FILE"""
 
 import csv
 import os
@@ -57,15 +57,26 @@ def with_pandas(path: str) -> None:
         frame.to_sql("orders", engine, if_exists="append", index=False)
 
 
-def with_dlt(path: str) -> None:
+def with_dlt(path: str, table: str = "orders", **hints: str) -> None:
     os.environ |= {"RUNTIME__DLTHUB_TELEMETRY": "false", "DLT_DATA_DIR": os.path.abspath("dlt")}
     import dlt
     from pyarrow.csv import open_csv
 
     url = "postgresql://{PGUSER}:unused@{PGHOST}:{PGPORT}/{PGDATABASE}".format_map(os.environ)
-    pipeline = dlt.pipeline("orders", destination=dlt.destinations.postgres(url), dataset_name="public")
-    pipeline.run((batch for batch in open_csv(path)), table_name="orders", loader_file_format="csv")
+    pipeline = dlt.pipeline(table, destination=dlt.destinations.postgres(url), dataset_name="public")
+    pipeline.run((batch for batch in open_csv(path)), table_name=table, loader_file_format="csv", **hints)
+
+
+def dlt_merge(path: str) -> None:
+    with_dlt(path, "prices", write_disposition="merge", primary_key="sku")
 
 
 if __name__ == "__main__":
-    {"script": script, "wide_script": wide_script, "pandas": with_pandas, "dlt": with_dlt}[sys.argv[1]](sys.argv[2])
+    peers = {
+        "script": script,
+        "wide_script": wide_script,
+        "pandas": with_pandas,
+        "dlt": with_dlt,
+        "dlt_merge": dlt_merge,
+    }
+    peers[sys.argv[1]](sys.argv[2])

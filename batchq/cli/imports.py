@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import click
 
 from batchq.app import App
 from batchq.cli.exits import DONE, FAILED, flush, print_error, say
-from batchq.cli.import_.progress import choose_display
+from batchq.cli.import_.progress import choose_display, feed_counts
 from batchq.cli.import_.report import check_output, write_tables
 from batchq.cli.import_.wait import wait
 from batchq.cli.output import Column, OutputTable, fields, json_line, span
@@ -16,10 +17,11 @@ from batchq.cli.params import open_app, takes_json, takes_limit, takes_store
 from batchq.core.util.clock import SYSTEM
 from batchq.errors import StoreError
 from batchq.features.imports.reports.overview import describe, overview
-from batchq.features.imports.reports.queries import cancel_import, find_import, list_imports
+from batchq.features.imports.reports.queries import ImportStats, cancel_import, find_import, list_imports
 from batchq.features.imports.state import default_folder
 
 _COUNTS = ("rows", "rejected", "waiting", "completed", "dead")
+_FEED_COUNTS = ("new", "changed", "removed", "replaced")
 
 
 @click.command("imports")
@@ -80,10 +82,19 @@ def _act_on_import(
     if as_json and not follow:
         json_line(describe(found))
     elif not follow:
-        shown = found.as_dict()
-        fields((name, str(value)) for name, value in shown.items() if name != "part" and not name.endswith("_ms"))
+        fields(_shown_fields(found))
     write_tables(app.producer, found, failed, results, state_dir or default_folder(app.settings))
     return DONE if is_clean else FAILED
+
+
+def _shown_fields(found: ImportStats) -> Iterator[tuple[str, str]]:
+    for name, value in found.as_dict().items():
+        if name in ("feed", "replaced") and not value:
+            continue
+        if name == "feed":
+            yield name, feed_counts(value)
+        elif name != "part" and not name.endswith("_ms"):
+            yield name, str(value)
 
 
 def _list(app: App, state_dir: str | None, limit: int, *, as_json: bool) -> None:
@@ -98,12 +109,14 @@ def _list(app: App, state_dir: str | None, limit: int, *, as_json: bool) -> None
         for one in found:
             json_line(one, indent=False)
     elif found:
+        feed_names = _FEED_COUNTS if any(one.get("feed") for one in found) else ()
         table = OutputTable(
             Column("ID", fixed=True),
             Column("FILE"),
             Column("STATE", fixed=True),
             Column("READ", right=True, optional=2),
             *(Column(name.upper(), right=True) for name in _COUNTS),
+            *(Column(name.upper(), right=True) for name in feed_names),
             Column("UPDATED", fixed=True, optional=1),
         )
         table.page(
@@ -113,6 +126,7 @@ def _list(app: App, state_dir: str | None, limit: int, *, as_json: bool) -> None
                 one["status"],
                 "-" if one["part"] is None else f"{one['part']:.0%}",
                 *(f"{one[name]:,}" if name in one else "-" for name in _COUNTS),
+                *(f"{one['feed'][name]:,}" if one.get("feed") else "-" for name in feed_names),
                 f"{span(now_ms - one['updated_ms'])} ago",
             )
             for one in found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from batchq.features.imports.run import RowCounts
+from batchq.job import Job
 
 #: The most rejected rows, and warnings of one kind, that are reported.
 MAX_REPORTED = 20
@@ -30,6 +31,10 @@ class ImportListener:
 
     def waiting(self, error: Exception, patience_s: float) -> None:
         """Called when the store is unavailable or full, and will be tried again."""
+
+    def waiting_for_job(self, file: str, job: Job) -> None:
+        """Called when a feed waits for a running job of its last import."""
+        self.say(f"{file}: waiting for the running job {job.id} ({job.job}) of the last import, on worker {job.worker}")
 
     def choose_rows(self, problem: str) -> str | None:
         """Ask which rows of a changed file to enqueue. Return "changed", "all", "stop", or None if unattended."""
