@@ -47,6 +47,7 @@ pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
     [
         *NAMES,
         *("celery_tasks", "cluster", "compare", "database", "defaults", "deployment", "fleet", "outage", "parallel"),
+        "feeds",
         "workbooks",
     ],
 )
@@ -82,6 +83,15 @@ def test_database_benchmark_loads_each_file_on_both_stores() -> None:
         # PostgreSQL may run as another user.
         Path(folder).chmod(0o755)
         assert sum("batchq --pack" in line for line in smoke("database", Path(folder))) == 8
+
+
+@pytest.mark.process
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgres_server")
+def test_feed_benchmark_compares_both_nights_on_both_stores() -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder).chmod(0o755)
+        assert sum("x --only-changed" in line for line in smoke("feeds", Path(folder))) == 4
 
 
 @pytest.mark.process

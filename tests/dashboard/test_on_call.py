@@ -193,6 +193,16 @@ def test_argument_filter_uses_the_handlers_and_counts_the_jobs_that_it_cannot_ex
     assert "1 job could not be examined" in prompt["detail"]
 
 
+def test_feed_shows_its_changes_and_its_replaced_import(app, jobs, client, invoice, tmp_path):
+    file = tmp_path / "invoices.csv"
+    for rows in ("1,a\n2,a\n3,a\n", "1,a\n2,b\n4,a\n"):
+        file.write_text(f"customer,code\n{rows}")
+        app.import_file(file, invoice, name="invoices", key="customer")
+    text = client.text("/imports")
+    assert "Feed: 1 new · 1 changed · 1 repeated · 0 removed · 3 replaced" in text
+    assert re.search(r"invoices replaced .* 3 replaced by a later import", text)
+
+
 @pytest.mark.gate
 def test_import_shows_its_failed_rows_and_can_be_cancelled(app, jobs, client, invoice, tmp_path):
     file = tmp_path / "invoices.csv"

@@ -101,7 +101,7 @@ def name_of(page: Path) -> str:
 RUNNABLE_PAGES = [
     page
     for page in PAGES
-    if page.name not in ("django.md", "recipes.md", "import-database.md", "scaling.md")
+    if page.name not in ("django.md", "recipes.md", "import-database.md", "feeds.md", "scaling.md")
     and any(blocks(page, "python", "sh"))
 ]
 

@@ -41,6 +41,17 @@ def test_bad_row_fails_alone_and_a_download_is_loaded(tmp_path, postgres, downlo
     assert failed[3:] == ("2", "Bo Chen", "-4.10")
 
 
+@pytest.mark.timeout(300)
+def test_feed_makes_the_table_equal_the_second_file(tmp_path, postgres):
+    with Reader(tmp_path, Page(pools={"shop:app": "shop.py"}), {}) as reader:
+        reader.env |= postgres.env
+        for block in blocks(DOCS / "feeds.md"):
+            reader.read(block)
+        reader.finish()
+    expected = [("oat", "1.20"), ("rye", "1.80"), ("tea", "3.90")]
+    assert postgres.execute("SELECT sku, price::text FROM prices ORDER BY 1") == expected
+
+
 @pytest.fixture
 def recipe(postgres, monkeypatch):
     """The globals of the page's module."""

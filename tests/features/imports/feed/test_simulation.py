@@ -1,0 +1,197 @@
+"""A seeded simulation of a feed's promise: once its jobs have ended, the target equals the latest file.
+
+Each night changes the export, and draws outages, interrupted imports, backlogs, cancellations, purges, requeues and
+long pauses. Only a record whose row is rejected, or whose job is dead, may differ. Set BATCHQ__TEST_SEEDS to try
+other seeds.
+"""
+
+import json
+import random
+import warnings
+from contextlib import suppress
+from typing import Literal
+
+import pytest
+
+from batchq import App, BatchJob, ImportRefused, fixed
+from batchq.core.storage.chunks import chunked
+from batchq.features.imports.feed.key_file import KeyFile
+from tests.support.seeds import asked_seeds
+
+NIGHTS = 25
+KEYS = [(shop, sku) for shop in ("east", "west") for sku in range(15)]
+#: There are few values, so that old ones often return.
+GRADES = ("low", "fair", "high")
+#: The store's writes, at which an import can be killed.
+WRITES = ("enqueue", "purge_ids", "save_expiring_value", "save_import", "close_batch", "begin")
+
+
+class Killed(BaseException):
+    pass
+
+
+def row(shop: str, sku: int, grade: Literal["low", "fair", "high"], stock: int): ...
+
+
+class World:
+    def __init__(self, seed, folder):
+        self.rng = random.Random(seed)
+        self.app = App()
+        self.path = folder / "export"
+        self.format = ("csv", "ndjson")[seed % 2]
+        self.handler, self.pack = [("save", False), ("save_many", True), ("save_many", False)][seed % 3]
+        self.source = {key: "low" for key in KEYS if self.rng.random() < 0.7}
+        self.target = {}
+        #: The records whose rows the latest file has in a form that is rejected.
+        self.rejected = set()
+        self.failure_rate = 0
+        self.calls = 0
+        self.register()
+
+    def register(self):
+        retries = {"max_attempts": 2, "backoff": fixed(1.5)}
+
+        @self.app.job(name="save", **retries)
+        def save(shop: str, sku: int, grade: Literal["low", "fair", "high"], stock: int):
+            self.write((shop, sku), grade)
+
+        @self.app.job(name="save_many", batch=4, signature=row, validate=True, **retries)
+        def save_many(jobs: list[BatchJob]):
+            for job in jobs:
+                try:
+                    save(**job.kwargs)
+                except ConnectionError as error:
+                    job.fail(error)
+
+        @self.app.job(name="remove", **retries)
+        def remove(shop: str, sku: int):
+            self.write((shop, sku), None)
+
+    def write(self, key, grade):
+        """A call can fail before or after its write."""
+        self.calls += 1
+        fails = self.rng.random() < self.failure_rate
+        if not fails or self.rng.random() < 0.3:
+            self.target[key] = grade
+        if fails:
+            raise ConnectionError("the database is down")
+
+    def change_source(self):
+        for key in self.rng.sample(KEYS, self.rng.choice([0, 2, 8])):
+            if key in self.source and self.rng.random() < 0.3:
+                del self.source[key]
+            else:
+                self.source[key] = self.rng.choice(GRADES)
+
+    def export(self, *, is_clean=False):
+        rows = {key: [(*key, grade, 1)] for key, grade in self.source.items()}
+        self.rejected = set()
+        for key in [] if is_clean else self.rng.sample(sorted(rows), self.rng.choice([0, 0, 3])):
+            # The reader, the app and the feed each reject one of these.
+            rows[key] = self.rng.choice([[(*key, "low", "n/a")], [(*key, "best", 1)], [*rows[key], (*key, "low", 2)]])
+            self.rejected.add(key)
+        lines = [one for same in rows.values() for one in same]
+        lines += self.rng.sample(lines, 1)
+        self.rng.shuffle(lines)
+        self.write_file(lines)
+
+    def write_file(self, rows):
+        names = ("shop", "sku", "grade", "stock")
+        if self.format == "csv":
+            lines = [",".join(map(str, one)) for one in [names, *rows]]
+        else:
+            lines = [json.dumps(dict(zip(names, one, strict=True))) for one in rows]
+        self.path.write_text("".join(f"{line}\n" for line in lines))
+
+    def run_import(self, max_removed="90%"):
+        options = {"format": self.format, "pack": self.pack, "max_removed": max_removed}
+        with warnings.catch_warnings(action="ignore"):
+            self.app.import_file(self.path, self.handler, name="x", key="shop,sku", on_removed="remove", **options)
+
+    def kill_import(self, store):
+        """Stop the import at one of its writes, before or after that takes effect. No later write does."""
+        left = self.rng.randrange(10)
+
+        def killing(call):
+            def kill(*args, **kwargs):
+                nonlocal left
+                left -= 1
+                if left >= 0:
+                    return call(*args, **kwargs)
+                if left == -1 and self.rng.random() < 0.5:
+                    call(*args, **kwargs)
+                raise Killed
+
+            return kill
+
+        with pytest.MonkeyPatch.context() as patch, suppress(Killed):
+            for name in WRITES:
+                patch.setattr(store, name, killing(getattr(store, name)))
+            patch.setattr(KeyFile, "commit", killing(KeyFile.commit))
+            self.run_import()
+
+    def some_ids(self, state):
+        return [job.id for job in self.app.jobs(state=state) if self.rng.random() < 0.5]
+
+    def chance(self, probability):
+        return self.rng.random() < probability
+
+    def night(self, jobs):
+        """Return whether the latest file has been imported, and its jobs have ended."""
+        self.change_source()
+        self.failure_rate = self.rng.choice([0, 0, 0.4, 1])
+        self.export()
+        if self.chance(0.35):
+            self.kill_import(jobs.store)
+            jobs.run_for(self.rng.choice([0, 2]))
+            if self.chance(0.5):
+                return False
+        self.run_import()
+        if self.chance(0.2):
+            return False
+        jobs.run_for(self.rng.choice([0, 2]))
+        has_lost_jobs = self.chance(0.2)
+        if has_lost_jobs:
+            self.app.cancel(self.some_ids("delayed"))
+            self.app.purge(state="dead")
+        if self.chance(0.25):
+            return False
+        self.failure_rate = self.rng.choice([0, 0, 0.6])
+        self.app.requeue(self.some_ids("dead"))
+        jobs.run_for(60)
+        if self.chance(0.15):
+            has_lost_jobs = True
+            jobs.advance(f"{self.rng.choice([8, 31, 61])}d")
+        if has_lost_jobs:
+            self.run_import()
+            jobs.run_for(60)
+        return True
+
+    def differing(self):
+        dead = {(job.kwargs["shop"], job.kwargs["sku"]) for job in self.app.jobs(state="dead")}
+        return {key for key in KEYS if self.target.get(key) != self.source.get(key)} - dead - self.rejected
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("seed", asked_seeds("0-5"))
+def test_target_equals_the_latest_file_once_the_jobs_have_ended(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(chunked, "__defaults__", (3, 1 << 20))
+    world = World(seed, tmp_path)
+    with world.app.testing() as jobs:
+        for night in range(NIGHTS):
+            if world.night(jobs):
+                assert world.differing() == set(), f"night {night}"
+        world.failure_rate = 0
+        world.export(is_clean=True)
+        world.run_import()
+        world.write_file([])
+        with pytest.raises(ImportRefused):
+            world.run_import(max_removed=None)
+        world.app.requeue([job.id for job in world.app.jobs(state="dead")])
+        jobs.run_for(60)
+        assert {key: grade for key, grade in world.target.items() if grade} == world.source
+        calls = world.calls
+        world.export(is_clean=True)
+        world.run_import()
+        jobs.run_for(60)
+        assert world.calls == calls
