@@ -103,7 +103,15 @@ def test_unchanged_progress_is_repeated_only_once_a_minute(monkeypatch, capsys):
     lines = progress.Lines()
     for clock.now in range(100):
         done = int(clock.now >= 5)
-        counts = {"completed": done, "dead": 0, "rejected": 0, "waiting": 2 - done, "cancelled": 0, "skipped": 0}
+        counts = {
+            "completed": done,
+            "dead": 0,
+            "rejected": 0,
+            "waiting": 2 - done,
+            "cancelled": 0,
+            "skipped": 0,
+            "replaced": 0,
+        }
         lines.stage([SimpleNamespace(source="in.csv", rows=2, **counts)], {})
     assert [line[:19] for line in capsys.readouterr().err.splitlines()] == [
         "in.csv: 0 completed",
