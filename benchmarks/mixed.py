@@ -34,7 +34,7 @@ class Pool(NamedTuple):
 
 
 LAYOUTS = {
-    "one plain pool": [Pool(8)],
+    "one plain pool": [Pool(8, None, "--dedicated none")],
     "three pools": [Pool(6, "default"), Pool(1, "mail"), Pool(1, "webhooks", "--concurrency 200")],
     "dedicated": [Pool(6, None, "--dedicated mail --dedicated webhooks:concurrency=200")],
 }

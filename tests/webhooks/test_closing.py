@@ -4,6 +4,7 @@ import pytest
 
 from batchq import App, ConfigError
 from batchq.webhooks import register
+from tests.support.dashboard import connect
 from tests.webhooks.deliveries import open_circuits
 
 URL = "http://127.0.0.1/a"
@@ -42,6 +43,17 @@ def test_url_closes_a_circuit_whose_key_is_in_the_body():
             app.open_circuit(f"deliver/endpoint:{customer}", "webhooks", "1h")
         assert app.close_circuit(URL, "webhooks") == 1
         assert open_circuits(app) == ["deliver/endpoint:globex"]
+
+
+def test_dashboard_retries_the_deliveries_of_the_circuit_that_it_closes():
+    app = App("memory:")
+    deliver = register(app, secrets=fail, backoff=["6h"])
+    with app.testing(raises=False) as jobs, connect(app) as client:
+        refs = [deliver.enqueue(URL, {}), deliver.enqueue(f"{URL}b", {})]
+        jobs.run_pending()
+        app.open_circuit("deliver/endpoint:127.0.0.1:80/a", "webhooks", "1h")
+        assert "Retrying 1 failed job now." in client.press("/limits", "Close circuit")
+        assert [ref.status() for ref in refs] == ["pending", "delayed"]
 
 
 def test_url_needs_the_delivery_handler():
