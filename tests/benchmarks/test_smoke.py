@@ -34,6 +34,7 @@ NAMES = (
     "schedules",
     "soak",
     "steps",
+    "transactions",
     "typed",
     "unique",
     "webhooks",

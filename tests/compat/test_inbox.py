@@ -27,7 +27,10 @@ if os.environ["BATCHQ_URL"].startswith("spool:"):
         store.sweep_inbox()
     else:
         from pathlib import Path
-        from batchq.core import store as core
+        try:
+            from batchq.core.storage import store as core
+        except ImportError:  # Before 0.19.0
+            from batchq.core import store as core
         from batchq.spool.drain import DatabaseDrain
         retention = core.RetentionPeriods() if hasattr(core, "RetentionPeriods") else core.Limits()  # Renamed in 0.4.0
         DatabaseDrain(store, Path(os.environ["BATCHQ_SPOOL"]), retention).run()

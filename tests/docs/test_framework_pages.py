@@ -156,10 +156,10 @@ def test_django_examples_form_a_working_project(tmp_path):
         "shop/__init__.py": "",
         "shop/models.py": DJANGO_MODELS,
         "shop/tasks.py": example("django.md", "tasks.py"),
-        "shop/views.py": DJANGO_VIEWS.format(example=indent(example("django.md", "views.py"), "    ")),
+        "shop/views.py": DJANGO_VIEWS.format(example=indent(example("outbox.md", "views.py"), "    ")),
         "shop/tests.py": DJANGO_TESTS + example("django.md", "tests.py"),
     }
-    handlers, states = blocks(DOCS / "django.md", "output")
+    [handlers], [states, _] = blocks(DOCS / "django.md", "output"), blocks(DOCS / "outbox.md", "output")
     tests = run_python(tmp_path, files, "-m", "django", "test", "--settings=settings")
     assert "Ran 3 tests" in tests.stderr
     assert not (tmp_path / "var/spool").exists()

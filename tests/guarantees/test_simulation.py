@@ -70,7 +70,7 @@ def simulate_with_timeout(kind, seed, folder, servers):
 @pytest.mark.gate
 def test_seed_gives_the_same_run_without_sqlalchemy(tmp_path, monkeypatch):
     require("sqlalchemy")
-    monkeypatch.setattr(Outbox, "actions", lambda self: {self.transaction: 10})
+    monkeypatch.setattr(Outbox, "actions", lambda self: {self.transaction: 10, self.guarded_transaction: 5})
     monkeypatch.setattr(Outbox, "is_essential", True)
     worlds = []
     for database in (SqlAlchemyDatabase, PlainDatabase):

@@ -3,10 +3,11 @@
 import asyncio
 import threading
 import warnings
+from contextlib import nullcontext
 
 import pytest
 
-from batchq import App, QueueFull
+from batchq import App, QueueFull, StoreUnavailable
 from batchq.client import uncommitted
 from tests.support.dependencies import require
 
@@ -48,7 +49,7 @@ def test_a_job_is_serialized_at_once_and_sent_by_the_commit(app, later, session)
     value.append(2)
     with pytest.raises(TypeError, match="missing"):
         later(session)
-    assert (enqueued(app), ref.created) == ([], False)
+    assert (enqueued(app), ref.created, ref.get()) == ([], True, None)
     session.commit()
     session.commit()
     assert (enqueued(app), ref.created, ref.get().args) == ([[1]], True, [[1]])
@@ -93,10 +94,24 @@ def test_a_failed_commit_sends_nothing(app, later, session):
     assert enqueued(app) == []
 
 
-def test_refused_job_raises_without_affecting_other_jobs_or_the_session(app, later, session):
+def test_full_queue_refuses_the_call_and_not_the_commit(app, later, session):
     app.enqueue("record", [0], queue="full")
-    with pytest.raises(QueueFull, match="was committed, but 1 of 2"), session.begin():
-        _ = later(session, "refused", queue="full"), later(session, "kept")
+    with session.begin(), pytest.raises(QueueFull):
+        _ = later(session, "kept"), later(session, "refused", queue="full")
+    assert (enqueued(app), len(list(app.jobs(queue="full")))) == (["kept"], 1)
+
+
+def test_refused_job_raises_without_affecting_other_jobs_or_the_session(app, later, session, monkeypatch):
+    enqueue = type(app.store).enqueue
+
+    def refuse(store, queue, *args, **kwargs):
+        if queue == "down":
+            raise StoreUnavailable("down")
+        return enqueue(store, queue, *args, **kwargs)
+
+    monkeypatch.setattr(type(app.store), "enqueue", refuse)
+    with pytest.raises(StoreUnavailable, match="has ended, but 1 of 2"), session.begin():
+        _ = later(session, "refused", queue="down"), later(session, "kept")
     later(session, "next")
     session.commit()
     assert enqueued(app) == ["kept", "next"]
@@ -110,15 +125,17 @@ def test_note_on_the_error_of_an_inline_handler_is_true(app, session):
         with pytest.raises(ZeroDivisionError) as caught, session.begin():
             enqueue_on_commit(session, divide, 0)
         assert [job.state for job in app.jobs()] == ["delayed"]
-    assert caught.value.__notes__ == ["The transaction was committed, but 1 of 1 calls to enqueue raised an exception."]
+    assert caught.value.__notes__ == ["The transaction has ended, but 1 of 1 calls to enqueue raised an exception."]
 
 
 @pytest.mark.parametrize("as_in_an_event", [False, True])
 def test_an_async_commit_enqueues_outside_the_event_loop(app, later, monkeypatch, as_in_an_event):
     from sqlalchemy.ext.asyncio import AsyncSession
 
-    threads, send = [], app.producer.send
-    monkeypatch.setattr(app.producer, "send", lambda *args: threads.append(threading.get_ident()) or send(*args))
+    threads, send = [], app.producer.send_accepted
+    monkeypatch.setattr(
+        app.producer, "send_accepted", lambda *args: threads.append(threading.get_ident()) or send(*args)
+    )
 
     async def request():
         async with AsyncSession() as session, session.begin():
@@ -130,12 +147,14 @@ def test_an_async_commit_enqueues_outside_the_event_loop(app, later, monkeypatch
     assert threads != [threading.get_ident()]
 
 
-def test_a_commit_after_the_batch_has_closed_warns(app, later, session):
-    with app.batch():
-        later(session, 1)
-    with pytest.warns(RuntimeWarning, match="does not wait"):
+@pytest.mark.parametrize("in_test", [False, True])
+def test_batch_closes_after_the_commit_that_sends_its_jobs(app, later, session, in_test):
+    with app.testing() if in_test else nullcontext():
+        with app.batch() as batch:
+            later(session, 1)
+        assert not batch.progress().closed
         session.commit()
-    assert enqueued(app) == [1]
+        assert (enqueued(app), batch.progress().total, batch.progress().closed) == ([1], 1, True)
 
 
 @pytest.mark.parametrize("target", ["class", "instance"])

@@ -1,6 +1,7 @@
-"""The transactional outbox: jobs that wait in a table of the application's database. See docs/outbox.md.
+"""Jobs that follow a transaction of the application's database (`django_waits`, `sqlalchemy_waits`), and the outbox.
 
-Each row is one line in the inbox format, with an idempotency key. Its producer sends it after the commit (`sender`),
+Each row of the outbox is one call: lines in the inbox format, with one idempotency key.
+Its producer sends it after the commit (`sender`),
 and a child of each master sends what is left (`tasks` and `relay`). Senders take no locks. All of them use the
 same table, whatever schema the application has selected (`location`).
 """

@@ -86,7 +86,7 @@ class Transactions(TransactionTestCase):
                 dropped = record.enqueue_on_commit("savepoint")
             with transaction.atomic():
                 record.enqueue_on_commit("last")
-            assert (rows(), stored(), first.created) == ([2, 0], [], False)
+            assert (rows(), stored(), first.created) == ([0, 0], [], True)
         assert (rows(), stored()) == ([0, 0], ["first \N{PILE OF POO} 100%", "last"])
         assert (first.created, first.spooled, dropped.created) == (True, False, False)
 
@@ -100,7 +100,7 @@ class Transactions(TransactionTestCase):
         with contextlib.suppress(ZeroDivisionError), transaction.atomic("orders"):
             transaction.on_commit(lambda: 1 / 0, using="orders")
             record.enqueue_on_commit(1)
-        assert (rows(), relay(), stored(), rows()) == ([0, 1], 1, [1], [0, 0])
+        assert (rows(), stored()) == ([0, 0], [1])
 
     def test_a_callback_that_fails_on_the_inner_database_loses_no_job(self):
         with transaction.atomic(), contextlib.suppress(ZeroDivisionError), transaction.atomic("orders"):

@@ -91,6 +91,7 @@ if __name__ == "__main__":
     for one in (in_tenant, leaving_the_tenant_before_the_commit, request, writing_through_a_function):
         check(one)
     with CaptureQueriesContext(connection) as queries, transaction.atomic():
+        query("SELECT acme.add()")
         record.enqueue_on_commit(1)
     # The database's default is SERIALIZABLE. The SELECT and the DELETE lower it.
     assert sum("READ COMMITTED" in one["sql"] for one in queries) == 2

@@ -27,7 +27,7 @@ def test_the_last_call_of_a_transaction_wins_if_it_is_left_to_a_pool(new_shop, u
     shop, send_one = new_shop(url), sender._Page._send_one
 
     def send_all_but_the_last(page, entry):
-        if entry.deferred.ref is not last:
+        if entry.deferred.receipt is not last._receipt:
             send_one(page, entry)
 
     with mock.patch.object(sender._Page, "_send_one", send_all_but_the_last), shop.session.begin() as session:
@@ -46,6 +46,7 @@ def test_a_job_that_ran_before_the_commit_does_not_replace_the_transactions_call
     with shop.session.begin() as session:
         add_earlier(shop, session, "first", 2)
         last = add_earlier(shop, session, "last", 1)
-        shop.record.options(unique="key", debounce=HOUR_S).options(debounce=False).enqueue("other")
+        with shop.app.immediately():
+            shop.record.options(unique="key", debounce=HOUR_S).options(debounce=False).enqueue("other")
         assert shop.run_jobs() == ["other"]
     assert list(shop.app.store.get("default", last.id).args) == ["last"]

@@ -40,7 +40,7 @@ def test_only_committed_jobs_are_stored_and_the_table_is_left_empty(shop):
         with session.begin_nested():
             shop.add(session, "x" * 100_000)
         shop.add(session, "last")
-        assert (first.created, shop.run_jobs()) == (False, [])
+        assert (first.status(), shop.run_jobs()) == (None, [])
         session.commit()
     assert (first.created, first.spooled, shop.rows()) == (True, False, [])
     assert shop.run_jobs() == ["first \N{PILE OF POO}\0", "x" * 100_000, "last"]
@@ -278,14 +278,15 @@ def test_batch_stays_open_for_jobs_that_wait_in_the_outbox(new_shop):
 @on_sqlite
 def test_a_job_that_commits_after_its_batch_has_ended_runs_without_it(shop):
     with shop.session() as session, shop.session() as dying:
-        with shop.app.batch() as batch:
+        # The batch does not wait for the transactions.
+        with shop.app.immediately(), shop.app.batch() as batch:
             shop.add(session, 3, sequence="a")
             shop.add(dying, 1, sequence="a")
         with mock.patch.object(sender, "send"):
             dying.commit()
         shop.commit_and_die(2, sequence="a")
-        with pytest.warns(RuntimeWarning, match="after the batch was closed"):
-            session.commit()
+        session.commit()
+    shop.relay()
     assert (shop.run_jobs(), batch.progress().total) == ([1, 2, 3], 0)
 
 

@@ -36,7 +36,7 @@ def key_of(app, work):
 
 
 def build(work, job_id=None):
-    return work.options(result=True, job_id=job_id).build_deferred((), {}).job
+    return work.options(result=True, job_id=job_id).build_deferred((), {}).jobs[0]
 
 
 @pytest.mark.parametrize("job_id", [None, "order-42", new_id()], ids=["generated", "given", "given again"])

@@ -37,7 +37,7 @@ class Call:
     handler: Handler
     #: The second argument. Unique keys and limiter keys are derived from it.
     key: str
-    #: "enqueue", "batch", "outbox", "map" or "workflow".
+    #: "enqueue", "batch", "outbox", "committed" (sent by its producer at the commit), "map" or "workflow".
     route: str
     #: The behavior of each run. Further runs return.
     script: list[Behavior]

@@ -1,4 +1,9 @@
-"""The transactional outbox, in a real database. Promise: a committed job is stored once, a rolled-back one never."""
+"""Jobs in transactions. Promise: a committed job is stored once, and a rolled-back one never.
+
+`transaction` uses an outbox that the application has asked for. `guarded_transaction` makes the calls of Django's
+default, whose rows only guard against a crash. `tests/features/outbox/django_default_checks.py` draws the blocks,
+savepoints and crashes of real Django transactions.
+"""
 
 from functools import partial
 from importlib.util import find_spec
@@ -6,12 +11,19 @@ from math import inf
 
 from batchq.core.storage.store import OutagePolicy
 from batchq.core.util.clock import SYSTEM
+from batchq.errors import QueueFull
 from batchq.features.outbox import memory, sender, tables_of
 from batchq.features.outbox.relay import Transfer, check_fallback
 from batchq.stores.factory import open_fallback
 from tests.guarantees.simulation.master import Master
 from tests.guarantees.simulation.store import StoreFaults
 from tests.guarantees.simulation.world import Part
+
+CRASHES = ("producer dies before its commit", "producer dies after its commit", "producer dies after its send")
+
+
+def _crash(why, *args):
+    raise OSError(why)
 
 
 class SqlAlchemyDatabase:
@@ -70,7 +82,7 @@ class Outbox(Part):
         self._table = None
 
     def actions(self):
-        return {self.transaction: 3}
+        return {self.transaction: 2, self.guarded_transaction: 2}
 
     def _open_database(self):
         self._database = self.database_class(self.world)
@@ -95,10 +107,48 @@ class Outbox(Part):
             if ending == "producer dies after its commit":
                 patch.setattr(sender, "send", lambda *args: None)
                 for call, ref in refs.items():
-                    call.has_caller, ref.spooled = False, True
+                    call.has_caller, ref._receipt.spooled = False, True
             self._database.end_transaction(commits=ending != "rollback")
         for call, ref in refs.items():
             world.answer(call, *(("refused",) if ending == "rollback" else ("accepted", ref)))
+
+    def guarded_transaction(self):
+        world = self.world
+        if self._table is None:
+            self._open_database()
+        ending = self.rng.choice(("commit", "commit", "rollback", *CRASHES))
+        waiting = dict(filter(None, (self._begin_wait() for _ in range(self.rng.randint(1, 4)))))
+        world.advance(self.rng.choice((1, 200)))
+        world.log(ending)
+        entries = [sender.prepare(deferred, is_tagged=True) for deferred in waiting.values()]
+        for deferred in waiting.values():
+            deferred.end_wait()
+        if ending in ("rollback", "producer dies before its commit") or not entries:
+            for call in waiting:
+                world.answer(call, "refused")
+            return
+        self._table.insert(entry.row for entry in entries)
+        with world.patch.context() as patch:
+            if ending == "producer dies after its send":
+                patch.setattr(self._table, "delete", partial(_crash, ending))
+            if ending != "producer dies after its commit":
+                sender.send_or_spool(self._table, entries)
+        for call, deferred in waiting.items():
+            if ending == "producer dies after its commit":
+                call.has_caller, deferred.receipt.spooled = False, True
+            elif deferred.receipt.is_in_outbox is None:
+                call.route = "committed"
+            world.answer(call, "accepted", deferred.ref)
+
+    def _begin_wait(self):
+        call = self.world.new_call("outbox")
+        deferred = call.target.build_deferred(call.args, call.kwargs)
+        try:
+            deferred.begin_wait()
+        except QueueFull:
+            self.world.answer(call, "refused")
+            return None
+        return call, deferred
 
     def on_tick(self):
         if self.has_work() and not self.world.part(StoreFaults).is_down:

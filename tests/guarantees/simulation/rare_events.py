@@ -238,6 +238,13 @@ def end_a_transaction(world):
     world.part(Outbox).transaction()
 
 
+@causes("producer dies before its commit", preferred=["producer dies before its commit"])
+@causes("producer dies after its commit", "relayed", preferred=["producer dies after its commit"])
+@causes("producer dies after its send", "relayed", preferred=["producer dies after its send"])
+def crash_in_a_guarded_transaction(world):
+    world.part(Outbox).guarded_transaction()
+
+
 # -- durable jobs
 
 

@@ -29,7 +29,7 @@ def bytes_after_a_wait(jobs):
 def test_bulk_chunk_fits_one_call_after_a_wait(option):
     with App("memory:") as app:
         call = app.call("work").options(**option)
-        jobs = (call.build_deferred((number, "x" * 3000), {}).job for number in range(400))
+        jobs = (call.build_deferred((number, "x" * 3000), {}).jobs[0] for number in range(400))
         first, second = (chunk for chunk, _ in app.producer.send_many(Q, jobs))
     assert len(first + second) == 400
     assert 0.99 * MAX_BYTES < bytes_after_a_wait(first) <= MAX_BYTES

@@ -228,7 +228,7 @@ def test_offline_handler_cannot_store_a_result() -> None:
 
 
 def test_job_with_a_bytes_argument_may_run_offline(store, spool):
-    job = App("memory:").call("work").build_deferred((b"data",), {}).job
+    job = App("memory:").call("work").build_deferred((b"data",), {}).jobs[0]
     drop(spool, [("default", job)], to=address_of(store.destination))
     assert OfflineSpool(str(spool), store, ["work"], ["default"]).fill() == 1
 
