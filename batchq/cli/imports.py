@@ -104,33 +104,38 @@ def _list(app: App, state_dir: str | None, limit: int, *, as_json: bool) -> None
     except StoreError as error:
         say(f"batchq: warning: showing only what this host has read, because the store cannot be read: {error}")
         stored = []
-    found, now_ms = overview(stored, folder)[:limit], SYSTEM.now_us() // 1000
+    found = overview(stored, folder)[:limit]
     if as_json:
         for one in found:
             json_line(one, indent=False)
     elif found:
-        feed_names = _FEED_COUNTS if any(one.get("feed") for one in found) else ()
-        table = OutputTable(
-            Column("ID", fixed=True),
-            Column("FILE"),
-            Column("STATE", fixed=True),
-            Column("READ", right=True, optional=2),
-            *(Column(name.upper(), right=True) for name in _COUNTS),
-            *(Column(name.upper(), right=True) for name in feed_names),
-            Column("UPDATED", fixed=True, optional=1),
-        )
-        table.page(
-            (
-                one["id"] or "-",
-                one["source"],
-                one["status"],
-                "-" if one["part"] is None else f"{one['part']:.0%}",
-                *(f"{one[name]:,}" if name in one else "-" for name in _COUNTS),
-                *(f"{one['feed'][name]:,}" if one.get("feed") else "-" for name in feed_names),
-                f"{span(now_ms - one['updated_ms'])} ago",
-            )
-            for one in found
-        )
+        _print_table(found)
     flush()
     if not found:
         say(f"batchq: no imports found in the store or in {folder}")
+
+
+def _print_table(found: list[dict[str, Any]]) -> None:
+    now_ms = SYSTEM.now_us() // 1000
+    feed_names = _FEED_COUNTS if any(one.get("feed") for one in found) else ()
+    table = OutputTable(
+        Column("ID", fixed=True),
+        Column("FILE"),
+        Column("STATE", fixed=True),
+        Column("READ", right=True, optional=2),
+        *(Column(name.upper(), right=True) for name in _COUNTS),
+        *(Column(name.upper(), right=True) for name in feed_names),
+        Column("UPDATED", fixed=True, optional=1),
+    )
+    table.page(
+        (
+            one["id"] or "-",
+            one["source"],
+            one["status"],
+            "-" if one["part"] is None else f"{one['part']:.0%}",
+            *(f"{one[name]:,}" if name in one else "-" for name in _COUNTS),
+            *(f"{one['feed'][name]:,}" if one.get("feed") else "-" for name in feed_names),
+            f"{span(now_ms - one['updated_ms'])} ago",
+        )
+        for one in found
+    )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 from batchq.client.scan import Scan
@@ -47,7 +48,7 @@ class SkippedDeadRows:
 
 def _dead_arguments(store: Store, imports: Sequence[ImportStats]) -> Iterator[list[Any]]:
     """Yield the arguments of each dead job's rows."""
-    for batch in (batch for one in imports for batch in one.batches if batch.dead):
+    for batch in chain.from_iterable(one.batches for one in imports):
         for match in Scan(store, [batch.queue], [State.DEAD], Selection(batch=batch.id)).matches(decode=True):
             if match.job is not None:
                 yield [row.kwargs or row.args for row in unpacked(match.job)]
