@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
+from operator import attrgetter
 
 from batchq import context
 from batchq.core.formats.blobs import BlobError
 from batchq.core.jobs.attempt import Prepared
+from batchq.core.reporting.masking import secrets_of_row
+from batchq.core.reporting.secrets import Secrets
 from batchq.job import Completed, Outcome, Released
 from batchq.worker.arguments import Arguments, UnfitArguments
 from batchq.worker.batched import BatchCall
@@ -18,6 +22,8 @@ from batchq.worker.classify import (
 )
 from batchq.worker.outcomes import OutcomeBuilder
 from batchq.worker.recorder import Recorder
+
+_row_of = attrgetter("claim.row")
 
 
 @dataclass
@@ -47,6 +53,7 @@ class BatchRunner:
         variables = copy_context()
         variables.run(context.batch_output.set, batch.jobs[0])
         variables.run(context.batch_call_jobs.set, batch.jobs)
+        variables.run(context.other_secrets.set, _secrets_of_call(batch.jobs))
         jobs = self._start_jobs(batch) if batch.jobs[0].pack is None else batch.jobs
         given = list(batch.started)
         results = variables.run(self._caller.call, jobs, [given], {})
@@ -73,6 +80,11 @@ class BatchRunner:
         """
         times = started_ns, ended_ns - started_ns, cpu_ns // len(batch.jobs)
         self._recorder.attempts.update({id(job.claim): (job, *times) for job in batch.jobs})
+        # The call's error and output can quote any of its jobs.
+        if batch.error is not None or batch.jobs[0].scratch.output is not None:
+            secrets = _secrets_of_call(batch.jobs)
+            for job in batch.jobs:
+                job.scratch.secrets = secrets
         if len(again := set(batch.to_bisect())) > 1:
             # `run_batch` discards the outcomes of these jobs, so their errors are not built.
             ends = enumerate(zip(batch.jobs, batch.results(), strict=True))
@@ -117,3 +129,9 @@ class BatchRunner:
             return self._builder.completed(job, result)
         except Exception as error:  # noqa: BLE001 - a result that cannot be stored fails only its own job
             return self._builder.outcome_of(job, error)
+
+
+def _secrets_of_call(jobs: Sequence[Prepared]) -> Secrets:
+    # The jobs will refer to the result, so it must not refer to them.
+    rows, names = list(map(_row_of, jobs)), jobs[0].spec.types.positional
+    return Secrets.of_all(rows, partial(secrets_of_row, names=names))

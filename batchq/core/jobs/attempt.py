@@ -11,7 +11,9 @@ from batchq.context import add_details, metadata_of
 from batchq.core.formats.record import MAX_INTEGER, parse_row, summarize
 from batchq.core.formats.workflows import WorkflowAttempt
 from batchq.core.handlers.registry import HandlerSpec, Registry
+from batchq.core.reporting.masking import secrets_of_row
 from batchq.core.reporting.scratch import Scratch
+from batchq.core.reporting.secrets import Secrets
 from batchq.core.storage.gates import LimiterSpec
 from batchq.core.util.durations import Duration
 from batchq.errors import Dead, Retry, Snooze
@@ -65,6 +67,13 @@ class Prepared(NamedTuple):
     @property
     def handler(self) -> str:
         return self.spec.name
+
+    @property
+    def secrets(self) -> Secrets:
+        """They are read from the row, because the handler may have changed its arguments."""
+        if self.scratch.secrets is None:
+            self.scratch.secrets = secrets_of_row(self.claim.row, self.spec.types.positional)
+        return self.scratch.secrets
 
     def unstarted(self) -> Released:
         """Return the outcome for a job whose handler was never called. It gives back what it took of its rates."""

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from batchq.core.reporting.secrets import Secrets
 from batchq.core.reporting.transcript import Transcript
 
 
@@ -25,6 +26,8 @@ class Scratch:
     result: Any = None
     output: Transcript | None = None
     details: dict[str, Any] | None = None
+    #: The job's secrets, once they were needed. After a call of a batch handler, those of all its jobs.
+    secrets: Secrets | None = None
     #: A large job's row, as the history stores it.
     short_row: bytes | None = None
     #: When the output was last saved with the job's progress.
