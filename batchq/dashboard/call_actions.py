@@ -45,7 +45,7 @@ def enqueue_again(context: Context) -> ActionResult:
     form = ArgumentForm(app.registry, job.job, job)
     arguments, job_id = form.read(context.form), _job_id(context)
     checked = form.check(arguments)
-    with explaining(arguments):
+    with explaining(arguments, form.secrets):
         copy = run_again.copy_of(job, checked, job_id, app.registry)
     if len(copy.row) > app.settings.max_payload_bytes:
         raise JobTooLarge(f"This job takes {len(copy.row)} bytes, but max_payload is {app.settings.max_payload_bytes}.")

@@ -21,9 +21,9 @@ def logs_arguments(monkeypatch):
     """Give each run a log line with its arguments, because only a real worker captures output."""
     describe = recorder._extra
 
-    def with_log(job, outcome, **options):
+    def with_log(job, *args, **options):
         transcript_of(job.scratch).log(f"called with {[*job.args, *job.kwargs.values()]}".encode())
-        return describe(job, outcome, **options)
+        return describe(job, *args, **options)
 
     monkeypatch.setattr(recorder, "_extra", with_log)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote, quote_plus
 
@@ -15,6 +15,8 @@ MASK = "***"
 MIN_SECRET = 6
 #: Excerpts, validators and error trackers put this where they have cut a text.
 _CUT = re.compile(r"(…|\.\.\.)")
+#: A text of this length may have been cut without a mark, as the start of a response is.
+_MIN_UNMARKED_CUT = 100
 #: What is left of a secret beside a cut is removed if it has this many characters.
 _MIN_REST = 4
 #: The jobs of a batch call share their error and its traceback.
@@ -56,11 +58,11 @@ class Secrets:
 
     def remove_from(self, value: Any) -> Any:
         """Return a JSON value without the secrets. It is copied only if it has one. Other objects in it are kept."""
-        whole = "\n".join(_texts(value, set()))
-        if not whole or not self._shown:
+        texts = list(_texts(value, set()))
+        if not texts or not self._shown:
             return value
         # This keeps a value with many strings and many secrets from taking quadratic time.
-        has_cut = _CUT.search(whole) is not None
+        whole, has_cut = "\n".join(texts), any(map(_may_be_cut, texts))
         present = {one: shown for one, shown in self._shown.items() if _may_be_in(whole, one, has_cut=has_cut)}
         return _copy(value, present, ()) if present else value
 
@@ -79,6 +81,10 @@ def spellings(secret: str) -> set[str]:
     return {secret, *in_python, *in_json, quote(text), quote(text, safe=""), quote_plus(text)}
 
 
+def _may_be_cut(text: str) -> bool:
+    return len(text) >= _MIN_UNMARKED_CUT or "…" in text or "..." in text
+
+
 def _may_be_in(text: str, secret: str, *, has_cut: bool) -> bool:
     if has_cut:
         return secret[:_MIN_REST] in text or secret[-_MIN_REST:] in text
@@ -88,18 +94,19 @@ def _may_be_in(text: str, secret: str, *, has_cut: bool) -> bool:
 def _replace(text: str, shown: Mapping[str, str]) -> str:
     for secret, replacement in shown.items():
         text = text.replace(secret, replacement)
-    if "…" not in text and "..." not in text:
+    if not _may_be_cut(text):
         return text
     starts = [secret for secret, replacement in shown.items() if replacement == MASK]
-    ends = [secret[::-1] for secret in starts]
+    if len(text) >= _MIN_UNMARKED_CUT:
+        text = _without_start_of(starts, text)
     parts = _CUT.split(text)
     for cut in range(1, len(parts), 2):
         parts[cut - 1] = _without_start_of(starts, parts[cut - 1])
-        parts[cut + 1] = _without_start_of(ends, parts[cut + 1][::-1])[::-1]
+        parts[cut + 1] = _without_start_of((one[::-1] for one in starts), parts[cut + 1][::-1])[::-1]
     return "".join(parts)
 
 
-def _without_start_of(secrets: Sequence[str], text: str) -> str:
+def _without_start_of(secrets: Iterable[str], text: str) -> str:
     """Mask the start of a secret at the end of a text."""
     for secret in secrets:
         start = max(0, len(text) - len(secret))
