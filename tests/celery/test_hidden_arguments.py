@@ -77,3 +77,13 @@ def test_commands_and_history_hide_the_arguments_of_every_attempt(site):
     assert SECRET not in text
     assert site.jobs.get(in_place.id).kwargs == {"padding": SECRET}
     assert SECRET in site.run("batchq", "export", "--state", "dead")
+
+
+@pytest.mark.parametrize("options", [{}, {"countdown": 5}])
+def test_positional_password_is_masked(site, options):
+    @site.app.task(name="log_in", shared=False, bind=True, autoretry_for=[OSError])
+    def log_in(self, user, password): ...
+
+    result = log_in.apply_async(["ann", SECRET], **options)
+    assert mask_job(site.jobs.get(result.id)).args == ["ann", "***"]
+    assert SECRET not in shown(site, result)

@@ -15,8 +15,9 @@ import uvicorn
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from batchq import App
+from batchq import App, Dead
 from batchq.dashboard import Dashboard, local_only
+from batchq.worker.runner import Runner
 from tests.support.browser import browser, page
 from tests.support.dashboard import HTML
 from tests.support.dependencies import require
@@ -370,3 +371,40 @@ def test_refresh_keeps_the_state_on_which_the_jobs_page_opened(app, page):
         page.evaluate("refresh()")
         page.get_by_text("Pending 1").wait_for()
         assert dead.id in page.inner_text("tbody")
+
+
+def test_password_stays_masked_after_each_way_of_editing(page, run, url):
+    secrets, calls = ["vK7pQ2wZ9x", "Hn4bT8cY1m"], []
+
+    def log_in(user: str, password: str):
+        calls.append((user, password))
+        raise Dead(f"refused {password}")
+
+    def run_and_look():
+        app.store.register("default", "worker", 60_000)
+        [job], _ = runner.prepare_all(app.store.claim("default", "worker", 1, 0).claims)
+        app.store.acknowledge("default", "worker", [runner.call(job)])
+        page.goto(f"{base}job?id=one")
+        page.click("summary >> text=Edit and requeue")
+        assert page.input_value("[name='arg.password']") == "***"
+        assert not any(secret in page.content() for secret in secrets)
+
+    with App(url, durability="process") as app, mounted(app, page):
+        app.job(name="log_in")(log_in).options(job_id="one").enqueue("ann", secrets[0])
+        base, runner = page.url, Runner(app.registry, app.settings)
+        run_and_look()
+        for field, text in (("user", "bob"), ("password", secrets[1])):
+            page.fill(f"[name='arg.{field}']", text)
+            page.click("text=Requeue with these arguments")
+            until(lambda: app.get("one").state == "pending", "the edit")
+            run_and_look()
+        for flag, text in (("--kwargs", '{"user": "cy"}'), ("--args", '["di", "***"]')):
+            run("requeue", "one", flag, text).ended(0)
+            run_and_look()
+        app.requeue("one", args=["ed", secrets[1]])
+        run_and_look()
+    assert calls == [
+        ("ann", secrets[0]),
+        ("bob", secrets[0]),
+        *((user, secrets[1]) for user in ("bob", "cy", "di", "ed")),
+    ]

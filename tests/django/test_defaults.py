@@ -20,6 +20,10 @@ from {api} import task
 
 @task
 def mail(name): ...
+
+@task(takes_context=True)
+def log_in(context, user, password):
+    raise ValueError("refused " + password)
 """
 IN_TRANSACTIONS = """
 import django
@@ -42,6 +46,17 @@ with override_settings(BATCHQ={"MAX_ATTEMPTS": 2}), app.testing():
         assert list(app.jobs()) == []
     print([job.args for job in app.jobs()])
 """
+WITH_PASSWORD = """
+import django
+django.setup()
+from batchq.django import app
+from shop import log_in
+
+with app.testing() as jobs:
+    log_in.enqueue("ann", "vK7pQ2wZ9x")
+    jobs.run_pending()
+    print([(run.args, run.error) for run in app.runs()])
+"""
 EARLY_WEBHOOK = """
 import django
 from batchq import webhooks
@@ -62,6 +77,13 @@ def test_task_waits_for_the_commit(tmp_path):
         require("django_tasks")
     done = site(tmp_path, {}).run("-c", IN_TRANSACTIONS)
     assert (done.stdout, done.stderr) == ("[['committed']]\n", "")
+
+
+def test_positional_password_of_a_task_is_masked(tmp_path):
+    if django.VERSION < (6,):
+        require("django_tasks")
+    done = site(tmp_path, {}).run("-c", WITH_PASSWORD)
+    assert done.stdout == "[(['ann', '***'], 'refused ***')]\n"
 
 
 def test_defaults_key_is_refused_at_startup(tmp_path):

@@ -85,3 +85,76 @@ def test_ingress_reports_a_fault_without_the_request(tmp_path):
     events = json.dumps(program.notes())
     assert "no such customer" in events
     assert "tulip" not in events
+
+
+REPEATING = """
+import logging, traceback, types
+from batchq import App
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import ConsoleSpanExporter, SimpleSpanProcessor
+
+provider = TracerProvider()
+provider.add_span_processor(SimpleSpanProcessor(ConsoleSpanExporter(out=open("spans.txt", "a"))))
+trace.set_tracer_provider(provider)
+
+class Exporter(logging.Handler):
+    def emit(self, record):
+        if record.exc_info:
+            note({"exported": traceback.format_exception(*record.exc_info)})
+
+logging.basicConfig(level="INFO")
+logging.getLogger().addHandler(Exporter())
+app = App()
+
+@app.job(max_attempts=1)
+async def log_in(form: dict):
+    given = form.pop("password")
+    logging.info("trying %s", given)
+    account = types.SimpleNamespace(key=given)
+    logging.error("nothing was raised", exc_info=True, extra={"account": account})
+    try:
+        raise KeyError(given)
+    except KeyError as error:
+        logging.exception("no luck")
+        raise RuntimeError(f"the login with {given} failed") from error
+
+@app.job(batch=5, max_attempts=1, bisect=False)
+def store(jobs):
+    logging.info("storing %s", [job.kwargs for job in jobs])
+    raise ValueError(f"cannot store {[job.kwargs for job in jobs]}")
+
+@app.on_dead
+def tell(job):
+    if job.job == "log_in":
+        raise OSError(f"cannot report {job.args}")
+"""
+SEND_REPEATING = """
+import os
+from tasks import app, log_in, store
+key = os.environ["KEY"]
+log_in.enqueue({"password": key})
+store.enqueue_many([store.bind(api_key=f"{n}{key}") for n in range(2)])
+with open("rows.csv", "w") as file:
+    file.write(f"name,token\\nann,7{key}\\nbob,8{key}\\n")
+app.import_file("rows.csv", store, pack=True)
+"""
+STORED = """
+from tasks import app
+print([job.errors for job in app.jobs(state="dead")], list(app.runs()))
+"""
+
+
+def test_masked_argument_is_in_no_other_text_of_a_pool(tmp_path):
+    require("sentry_sdk", "opentelemetry.sdk")
+    program = Program(tmp_path, {"tasks.py": SENTRY + REPEATING}, KEY="vK7pQ2wZ9x")
+    program.run("-c", SEND_REPEATING)
+    texts = {"log": program.burst().stderr, "stored": program.run("-c", STORED).stdout}
+    texts |= {"spans": (tmp_path / "spans.txt").read_text(), "sent": json.dumps(program.notes())}
+    for name, text in texts.items():
+        assert "vK7pQ2wZ9x" not in text, name
+        assert all(part in text for part in ("the login with *** failed", "'api_key': '***'", "'token': '***'")), name
+    assert "cannot report [{'password': '***'}]" in texts["log"]
+    [event] = [one for [one] in program.notes() if "log_in" in str(one.get("contexts", {}).get("batchq"))]
+    assert [error["type"] for error in event["exception"]["values"]] == ["KeyError", "RuntimeError"]
+    assert event["exception"]["values"][-1]["stacktrace"]["frames"][-1]["function"] == "log_in"

@@ -1,0 +1,84 @@
+"""Editing a job that has a secret, with a stale form, and with code that is not the workers'."""
+
+from dataclasses import dataclass
+from decimal import Decimal
+
+import pytest
+
+from batchq import App, Dead
+from batchq.job import Buried, pack_error
+from tests.support.dashboard import connect
+
+SECRET = "vK7pQ2wZ9x"
+PAGE = "/job?queue=default&id=one"
+
+
+@dataclass
+class Account:
+    token: str
+    limit: Decimal
+
+
+@pytest.fixture
+def calls(app):
+    calls = []
+
+    @app.job(name="log_in")
+    def log_in(user: str, password: str, account: Account):
+        calls.append((user, password, account))
+        raise Dead(f"refused {password}")
+
+    with app.testing() as app.harness:
+        log_in.options(job_id="one").enqueue("ann", SECRET, Account(SECRET, Decimal(1)))
+        app.harness.run_pending()
+        yield calls
+
+
+def test_form_keeps_the_secrets_that_it_does_not_show(app, client, calls):
+    assert SECRET not in client.html(PAGE)
+    assert client.send_form(PAGE, user="bob", account='{"token": "***", "limit": 2.50}').is_success
+    app.harness.run_pending()
+    assert repr(calls[1]) == repr(("bob", SECRET, Account(SECRET, Decimal("2.50"))))
+    assert SECRET not in client.html(PAGE)
+
+
+@pytest.mark.parametrize("changes", [{"user": "***"}, {"password": "***1"}])
+def test_form_refuses_a_mask_that_stands_for_nothing(client, calls, changes):
+    assert "Type the real value" in client.send_form(PAGE, **changes).text
+
+
+def test_stale_form_is_refused(app, client, calls):
+    url, stale = client.form(PAGE)
+    assert client.send_form(PAGE, user="bob").is_success
+    app.harness.run_pending()
+    assert "Reload the page" in client.submit(url, **stale).text
+    assert app.get("one").args[0] == "bob"
+
+
+def test_dashboard_masks_a_positional_value_whose_producer_lacked_the_code(app, client):
+    app.enqueue("late", ["ann", SECRET], job_id="one")
+    app.job(name="late")(lambda user, password: None)
+    assert SECRET not in client.html(PAGE)
+
+
+@pytest.mark.parametrize("sender", ["old", "new"])
+def test_edit_with_older_code_than_the_workers_swaps_no_values(tmp_path, sender):
+    def old_transfer(source, target, amount): ...
+
+    def new_transfer(target, source, amount): ...
+
+    url = f"spool:{tmp_path}"
+    with App(url, durability="process") as old, App(url, durability="process") as new, connect(old) as client:
+        handlers = {"old": old.job(name="transfer")(old_transfer), "new": new.job(name="transfer")(new_transfer)}
+        values = ("savings", "rent") if sender == "old" else ("rent", "savings")
+        handlers[sender].options(job_id="one").enqueue(*values, 10)
+        new.store.register("default", "worker", 60_000)
+        [claim] = new.store.claim("default", "worker", 1, 0).claims
+        error = pack_error("Error", "", attempt=1, at_ms=1)
+        new.store.acknowledge("default", "worker", [Buried(claim, "buried", error)])
+        assert client.send_form(PAGE, amount="20").is_success
+        job = new.get("one")
+    by_name = dict(zip(job._names.split(), job.args, strict=False)) | job.kwargs
+    assert by_name == {"source": "savings", "target": "rent", "amount": 20}
+    # The workers park the old call, as they did before the edit, and can still run the new one.
+    assert bool(job.args) == (sender == "old")
