@@ -22,7 +22,7 @@ class Transport(sentry_sdk.Transport):
 
 # This is the default before version 3.
 from_log = LoggingIntegration(event_level=logging.ERROR)
-sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Transport, integrations=[from_log])
+sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Transport, integrations=[from_log], attach_stacktrace=True)
 """
 TASKS = """
 import logging, os
