@@ -56,7 +56,7 @@ def test_finished_job_is_found_by_an_argument_and_has_a_page(app, jobs, client, 
 
 def test_finished_job_can_run_again_only_if_its_arguments_were_recorded_exactly(app, jobs, client, invoice):
     refs = [invoice.enqueue(1, code) for code in ("short", "long " * 1000, "https://me:pass@example.com")]
-    refs += [invoice.enqueue(1, copies=many) for many in ([0] * 900, dict.fromkeys(map(str, range(900))))]
+    refs += [invoice.enqueue(1, copies=many) for many in ([0] * 1200, dict.fromkeys(map(str, range(900))))]
     jobs.run_pending()
     pages = [client.html(f"/job?id={ref.id}") for ref in refs]
     assert ["actions/run-again" in page for page in pages] == [True] + [False] * 4
