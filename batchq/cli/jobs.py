@@ -21,7 +21,8 @@ from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
 from batchq.client.waits import WaitReason, explain_waits
 from batchq.core.reporting.excerpts import excerpt
-from batchq.core.reporting.masking import hide_arguments, mask_job, mask_text
+from batchq.core.reporting.masked_jobs import mask_job
+from batchq.core.reporting.masking import hide_arguments, mask_text
 from batchq.core.reporting.selection import Outline
 from batchq.core.reporting.status import describe_status
 from batchq.job import Job

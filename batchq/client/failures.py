@@ -6,7 +6,8 @@ from typing import Any, Self
 
 from batchq import context
 from batchq.client.producer import Producer
-from batchq.core.reporting.masking import mask_job, mask_named, mask_text
+from batchq.core.reporting.masked_jobs import mask_job
+from batchq.core.reporting.masking import mask_named, mask_text
 from batchq.core.reporting.selection import Outline
 from batchq.core.util.text import abridge, escape_controls
 from batchq.errors import BatchqError

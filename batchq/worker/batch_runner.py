@@ -11,7 +11,7 @@ from operator import attrgetter
 from batchq import context
 from batchq.core.formats.blobs import BlobError
 from batchq.core.jobs.attempt import Prepared
-from batchq.core.reporting.masking import secrets_of_row
+from batchq.core.reporting.masked_jobs import secrets_of_row
 from batchq.core.reporting.secrets import Secrets
 from batchq.job import Completed, Outcome, Released
 from batchq.worker.arguments import Arguments, UnfitArguments

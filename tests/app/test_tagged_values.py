@@ -16,7 +16,7 @@ from batchq.admin.blobs import old_blobs, unused_blobs
 from batchq.core.formats.tagged import _is_standard
 from batchq.core.handlers.options import JobOptions
 from batchq.core.jobs.envelope import parse_envelope
-from batchq.core.reporting.masking import mask_job
+from batchq.core.reporting.masked_jobs import mask_job
 from batchq.job import NewJob
 from batchq.spool.inbox_format import parse_file
 from tests.support.dependencies import require

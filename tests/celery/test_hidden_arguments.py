@@ -7,7 +7,8 @@ from uuid import UUID
 
 import pytest
 
-from batchq.core.reporting.masking import HIDDEN_KEY, mask_job
+from batchq.core.reporting.masked_jobs import mask_job
+from batchq.core.reporting.masking import HIDDEN_KEY
 from tests.support.dependencies import require
 
 require("starlette", "jinja2")

@@ -8,7 +8,7 @@ import pytest
 from batchq import App, Dead
 from batchq.cli.enqueue import read_arguments
 from batchq.core.checks.entered import EnteredCall
-from batchq.core.reporting.masking import mask_job
+from batchq.core.reporting.masked_jobs import mask_job
 from batchq.job import Buried, pack_error
 
 SECRET = "vK7pQ2wZ9x"

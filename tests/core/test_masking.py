@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given, settings, strategies
 
 from batchq import App
-from batchq.core.reporting import masking
+from batchq.core.reporting import masked_jobs, masking
 from batchq.core.reporting.excerpts import shorten_text
 from batchq.core.reporting.history import stored_rows
-from batchq.core.reporting.masking import mask, mask_job, mask_response, mask_text
+from batchq.core.reporting.masked_jobs import mask_job, mask_response
+from batchq.core.reporting.masking import mask, mask_text
 from batchq.core.util.json import orjson
 from batchq.features.history.queries import RunFilter, find
 
@@ -89,7 +90,8 @@ def test_check_for_plain_urls_never_changes_what_is_masked(target, text):
 
     with_check = masked()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(masking, "_may_be_secret", lambda text: True)
+        for module in (masking, masked_jobs):
+            patch.setattr(module, "may_be_secret", lambda text: True)
         assert masked() == with_check
 
 

@@ -7,7 +7,7 @@ from urllib.parse import quote, quote_plus
 import pytest
 
 from batchq import App, current_job
-from batchq.core.reporting.masking import mask_job, names_for_masking, secrets_of
+from batchq.core.reporting.masked_jobs import mask_job, names_for_masking, secrets_of
 
 SECRET = "vK7pQ2wZ9x"
 UUID = "3f2b8c1e-7a4d-4e9b-b5c6-0d1e2f3a4b5c"

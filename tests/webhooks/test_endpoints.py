@@ -10,7 +10,7 @@ import pytest
 
 from batchq import App, Breaker, Limit, current_job
 from batchq.core.formats.states import State
-from batchq.core.reporting.masking import mask_job
+from batchq.core.reporting.masked_jobs import mask_job
 from batchq.errors import ConfigError
 from batchq.ingress.signatures import verify_standard
 from batchq.webhooks import endpoint_of, host_of, register, resend_failed

@@ -11,7 +11,7 @@ from batchq.context import add_details, metadata_of
 from batchq.core.formats.record import MAX_INTEGER, parse_row, summarize
 from batchq.core.formats.workflows import WorkflowAttempt
 from batchq.core.handlers.registry import HandlerSpec, Registry
-from batchq.core.reporting.masking import secrets_of_row
+from batchq.core.reporting.masked_jobs import secrets_of_row
 from batchq.core.reporting.scratch import Scratch
 from batchq.core.reporting.secrets import Secrets
 from batchq.core.storage.gates import LimiterSpec

@@ -1,4 +1,4 @@
-"""Removes the values that are masked in a job's arguments from its other texts. `masking` decides which they are."""
+"""Removes the values that are masked in a job's arguments from its other texts. `masked_jobs` finds them."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote, quote_plus
 
+from batchq.core.reporting.masking import MASK
 from batchq.core.util.text import utf8
 
-MASK = "***"
 #: A shorter value also occurs in ordinary text, so it is masked only as an argument.
 MIN_SECRET = 6
 #: Excerpts, validators and error trackers put this where they have cut a text.
