@@ -8,6 +8,7 @@ import pytest
 
 from batchq import App, current_job
 from batchq.core.reporting.masked_jobs import mask_job, names_for_masking, secrets_of
+from tests.support.dependencies import require
 
 SECRET = "vK7pQ2wZ9x"
 UUID = "3f2b8c1e-7a4d-4e9b-b5c6-0d1e2f3a4b5c"
@@ -109,7 +110,8 @@ def test_shown_job_has_no_secret_in_a_field_that_is_stored_with_it():
 
 
 def test_error_of_a_job_that_does_not_fit_its_handler_has_no_secret(caplog):
-    pydantic = pytest.importorskip("pydantic")
+    require("pydantic")
+    import pydantic
 
     class Login(pydantic.BaseModel):
         password: str
@@ -137,3 +139,24 @@ def test_error_of_a_job_that_does_not_fit_its_handler_has_no_secret(caplog):
 def test_task_of_another_library_records_names_only_if_one_is_secret():
     assert names_for_masking(lambda user, count: None) == ""
     assert names_for_masking(lambda context, user, password, *args: None, skipped=1) == "user password _"
+
+
+def test_durable_steps_are_shown_without_the_secret():
+    require("starlette", "jinja2")
+    from tests.support.dashboard import connect
+
+    def refuse(password):
+        raise ValueError(f"refused {password}")
+
+    app = App("memory:")
+
+    @app.job(durable=True, max_attempts=1)
+    def log_in(password):
+        current_job().step("greet", lambda: f"hello {password}")
+        current_job().step("send", refuse, password)
+
+    with app.testing() as jobs, connect(app) as client:
+        ref = log_in.enqueue(SECRET)
+        jobs.run_pending()
+        page = client.html(f"/job?id={ref.id}")
+    assert ("hello ***" in page, "refused ***" in page, SECRET in page) == (True, True, False)

@@ -10,7 +10,6 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
-from batchq.core.formats.checkpoint import Progress
 from batchq.core.formats.packs import PackContent, arguments_of
 from batchq.core.formats.record import HEAD_BYTES, PACK_SUFFIX, has_tags, summarize
 from batchq.core.formats.tagged import with_summaries
@@ -152,11 +151,10 @@ def mask_job(job: Job) -> Job:
         job = replace(job, result=with_summaries(job.result), tagged_result=False)
     args, kwargs, secrets = masked_call(job)
     others = [job.metadata, job.cursor, job.result, job.errors]
-    if is_hidden or secrets is not NO_SECRETS:
-        removed = secrets_of(stored.args, stored.kwargs, stored._names) if is_hidden else secrets
-        others = removed.remove_from(others)
-        if job.progress is not None:
-            job = replace(job, progress=Progress(*removed.remove_from(job.progress)))
+    if is_hidden:
+        others = secrets_of(stored.args, stored.kwargs, stored._names).remove_from(others)
+    elif secrets is not NO_SECRETS:
+        others = secrets.remove_from(others)
     metadata, cursor, result, errors = mask(others)
     # A Celery message repeats the arguments as text, also those that are too short to be removed.
     if isinstance(metadata, dict) and "celery" in metadata and secrets is not NO_SECRETS:

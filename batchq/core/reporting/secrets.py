@@ -137,7 +137,9 @@ def _copy(value: Any, shown: Mapping[str, str], parents: tuple[int, ...]) -> Any
     parents += (id(value),)
     if not isinstance(value, dict):
         return [_copy(item, shown, parents) for item in value]
+    return {_shown_key(key, shown): _copy(item, shown, parents) for key, item in value.items()}
+
+
+def _shown_key(key: Any, shown: Mapping[str, str]) -> Any:
     # A password such as "password" must not rename a field.
-    return {
-        MASK if key in shown and not key.isalpha() else key: _copy(item, shown, parents) for key, item in value.items()
-    }
+    return MASK if key in shown and not key.isalpha() else key
