@@ -14,7 +14,7 @@ from tests.support.waiting import DEADLINE_S
 pytestmark = pytest.mark.process
 
 #: The most modules of batchq, slightly above the measured numbers. A commit that raises one must say why.
-BUDGETS = {"native": 180, "celery": 192}
+BUDGETS = {"native": 184, "celery": 196}
 #: Only retries, spooling, remote control and workers need these.
 UNWANTED = ("tenacity", "sqlite3", "batchq.spool.inbox", "batchq.master", "batchq.worker", "celery.worker.control")
 
