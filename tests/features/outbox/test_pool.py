@@ -103,11 +103,12 @@ PRODUCER = """
 import django, os
 django.setup()
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connection, transaction
 from tasks import record
 
 call_command("migrate", verbosity=0)
 with transaction.atomic():
+    connection.cursor().execute("CREATE TABLE orders (id int)")
     transaction.on_commit(lambda: os._exit(9))
     record.enqueue_on_commit("committed")
 """
