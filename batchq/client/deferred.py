@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -31,6 +32,7 @@ class Deferred:
     def __init__(self, subject: str) -> None:
         #: For messages, such as "a job of send_mail".
         self.subject = subject
+        self._pid = os.getpid()
 
     def begin_wait(self, site: uncommitted.CallSite | None = None, release: Release | None = None) -> None:
         self.is_waiting, self._site, self.release = True, site, release
@@ -42,7 +44,8 @@ class Deferred:
         raise NotImplementedError
 
     def __del__(self) -> None:
-        if self.is_waiting and self._site is not None:
+        # A forked child frees only its copy.
+        if self.is_waiting and self._site is not None and self._pid == os.getpid():
             uncommitted.report_discarded(self._site)
 
 

@@ -72,12 +72,14 @@ class Postponed:
     def is_waiting(self) -> bool:
         return (action := self._action()) is not None and action.is_waiting
 
-    def run(self, subject: str, function: Callable[[], object]) -> None:
+    def run(self, subject: str, function: Callable[[], object], check: Callable[[], object] = lambda: None) -> None:
+        """If the action must wait, `check` raises now what would otherwise fail it after the commit."""
         if (transaction := current()) is None:
             function()
             return
         from batchq.client.deferred import DeferredAction
 
+        check()
         action = DeferredAction(subject, function)
         self._action = ref(action)
         transaction.add([action])

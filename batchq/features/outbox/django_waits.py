@@ -13,6 +13,7 @@ from weakref import ref
 
 from batchq.client import transactions, uncommitted
 from batchq.client.deferred import Deferred, DeferredCall, send_all
+from batchq.core.util.forks import Stage, on_fork
 from batchq.errors import ConfigError
 from batchq.features.outbox import sender, tables_of
 from batchq.features.outbox.django import DjangoTable
@@ -52,8 +53,16 @@ class _Transactions:
 
 
 def _open() -> list[Any]:
+    own = [one for one in open_connections() if not CommitWatcher.of(one).is_inherited]
     # Without atomic(), a transaction that has only read may never commit.
-    return [one for one in open_connections() if one.in_atomic_block or CommitWatcher.of(one).has_written()]
+    return [one for one in own if one.in_atomic_block or CommitWatcher.of(one).has_written()]
+
+
+def _leave_to_parent() -> None:
+    """Like another thread, a forked child has no part in the open transactions. It would never see their end."""
+    for connection in open_connections():
+        watcher = CommitWatcher.of(connection)
+        watcher.is_inherited = connection.in_atomic_block or watcher.has_seen_write
 
 
 def _find() -> _Transactions | None:
@@ -66,6 +75,7 @@ def _find() -> _Transactions | None:
 
 
 transactions.finders.append(_find)
+on_fork(Stage.DATABASE, in_child=_leave_to_parent)
 
 
 def enqueue_on_commit(call: DeferredCall[Any]) -> None:

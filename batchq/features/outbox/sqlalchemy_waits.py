@@ -83,7 +83,7 @@ class _Kept:
         self.waiting: deque[_Waiting] = deque()
         self.has_ended = False
         self._n_taken = 0
-        self._session, self._pid = ref(session), os.getpid()
+        self._session, self.pid = ref(session), os.getpid()
         self._finalizer = finalize(session, self._abandon)
         self._at_job_end = sqlalchemy_transactions.calls_at_job_end()
         self._at_job_end[self.send] = None
@@ -108,7 +108,7 @@ class _Kept:
             awaited, work = self.waiting.popleft()
             if all(one.has_ended for one in awaited):
                 due += [one for one in work if one.is_waiting]
-        if due and self._pid == os.getpid():
+        if due and self.pid == os.getpid():
             run_blocking(self._session(), due, partial(send_all, due))
 
     def _abandon(self) -> None:
@@ -121,7 +121,7 @@ class _Kept:
 def _kept_for(session: Session) -> _Kept:
     # The session counts as changed until its end, so that later work does not overtake this.
     sqlalchemy_transactions.note_write(session)
-    if _KEPT not in session.info:
+    if _KEPT not in session.info or session.info[_KEPT].pid != os.getpid():
         session.info[_KEPT] = _Kept(session)
     kept: _Kept = session.info[_KEPT]
     return kept

@@ -105,6 +105,13 @@ class Transactions(TransactionTestCase):
         self.check_follows(lambda: async_to_sync(mail.aenqueue_many)([(1,), (2,)]), 2)
         self.check_follows(workflow)
 
+    def test_workflow_is_refused_before_the_commit_while_the_store_is_down(self):
+        with atomic(), mock.patch.object(type(app.store), "now_ms", side_effect=StoreUnavailable("down")):
+            write()
+            with self.assertRaises(StoreUnavailable), app.workflow() as flow:
+                flow.add(mail, 1)
+        assert (stored(), flow.created, self.warnings) == ([], False, [])
+
     def test_each_discarded_job_is_logged_with_its_line(self):
         with self.assertLogs("batchq", "WARNING") as logs:
             for _ in range(2):

@@ -184,3 +184,11 @@ def test_tenant_schemas_a_replica_and_a_pool(postgres, tmp_path):
     assert (done.stdout, "outbox_" in done.stderr) == ("checked\n", False)
     refused = site.run("-m", "django", "check", "--settings", "tenants_only", code=1)
     assert "put batchq.django in SHARED_APPS" in refused.stderr
+
+
+@pytest.mark.process
+def test_doctor_says_that_the_table_has_not_been_migrated(tmp_path):
+    program = site(f"sqlite:///{tmp_path}/site.db", tmp_path, {})
+    output = program.run("-m", "django", "batchq", "doctor", code=1).stdout  # The app has no handlers.
+    assert "the outbox table does not exist" in output
+    assert "jobs wait in batchq_outbox" not in output

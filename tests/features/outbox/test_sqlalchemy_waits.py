@@ -4,6 +4,7 @@ import asyncio
 import gc
 from contextvars import Context
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -210,6 +211,18 @@ def test_job_of_a_durable_step_sees_the_steps_row(shop):
         checkout.enqueue()
         jobs.run_for(120)
     assert seen == [True]
+
+
+@on_sqlite
+def test_loop_of_edits_that_change_nothing_does_not_compare_all_objects_for_each_job(shop):
+    with shop.session.begin() as session:
+        session.add_all([Order() for _ in range(299)])
+    with shop.session.begin() as session, mock.patch.object(session, "is_modified", wraps=session.is_modified) as spy:
+        for order in session.scalars(sa.select(Order)).all():
+            order.total = 0
+            shop.mail.enqueue(order.id)
+    assert spy.call_count < 300
+    assert shop.app.store.stats("default").counts["pending"] == 300
 
 
 #: The app precedes the import of SQLAlchemy, and nothing imports `batchq.sqlalchemy`.
