@@ -9,9 +9,11 @@ import stat
 import sys
 from collections.abc import Collection
 from contextlib import suppress
+from urllib.parse import urlsplit
 
 from batchq.integrations import exits
 from batchq.system.heap import instances_of, with_subclasses
+from batchq.system.threads import of_package
 
 #: These packages replace a connection that was closed while it was idle. requests and boto3 use urllib3, and httpx uses
 #: httpcore. The last is the debugger of PyCharm and VS Code, which connects again after a fork.
@@ -28,15 +30,56 @@ def given_by_parent() -> set[int]:
 
 def obstacles(given: Collection[int]) -> list[str]:
     """Name the connections whose owners may not work without them. Call before the master connects."""
+    unusable = _unusable(given)
+    owners = _modules_of_owners(unusable) if unusable else {}
+    return sorted({f"a connection to {peer}{of_package(owners.get(fd, ()))}" for fd, peer in unusable.items()})
+
+
+def unusable_peers() -> list[str]:
+    """Like `obstacles`, in a program that goes on using its connections."""
+    return sorted(set(_unusable(given_by_parent()).values()))
+
+
+def _unusable(given: Collection[int]) -> dict[int, str]:
     if not _peers().keys() - given:
-        return []
+        return {}
     # This closes the connections that nothing refers to any more.
     gc.collect()
-    reconnecting = {one.fileno() for one in instances_of(*with_subclasses(socket.socket)) if _reconnects(one)}
+    reconnecting = {one.fileno() for one in _socket_objects() if _reconnects(one)}
     harmless = {*given, *reconnecting, *_of_log_handlers()}
-    peers = {peer for fd, peer in _peers().items() if fd not in harmless}
     # Workers reset the connections of a Manager's proxies.
-    return [f"a connection to {peer}" for peer in sorted(peers) if "/pymp-" not in peer]
+    peers = {fd: peer for fd, peer in _peers().items() if fd not in harmless and "/pymp-" not in peer}
+    return {fd: peer for fd, peer in peers.items() if not _is_ddtrace_agent(peer)}
+
+
+def _is_ddtrace_agent(peer: str) -> bool:
+    """ddtrace connects from native code, and does so again after a fork."""
+    tracer = getattr(sys.modules.get("ddtrace"), "tracer", None)
+    if not (url := getattr(tracer, "agent_trace_url", None)):
+        return False
+    agent = urlsplit(url)
+    return peer == agent.path or peer.endswith(f":{agent.port}")
+
+
+def _modules_of_owners(descriptors: Collection[int]) -> dict[int, list[str]]:
+    """A driver in native code has no socket object, but its connection has a `fileno` method.
+
+    Calling those methods could connect a lazy client, so this is only for a process that is about to exit.
+    """
+    owners = {one.fileno(): _modules_of_holders(one) for one in _socket_objects() if one.fileno() in descriptors}
+    drivers = [kind for kind in set(map(type, gc.get_objects())) if of_package([kind.__module__]) and _has_fileno(kind)]
+    for one in instances_of(*drivers):
+        with suppress(Exception):
+            owners.setdefault(one.fileno(), []).append(type(one).__module__)
+    return owners
+
+
+def _has_fileno(kind: type) -> bool:
+    return any("fileno" in vars(base) for base in kind.__mro__)
+
+
+def _socket_objects() -> list[socket.socket]:
+    return instances_of(*with_subclasses(socket.socket))
 
 
 def before_fork() -> None:
@@ -59,10 +102,13 @@ def disconnect(*, keeps_new: bool = False) -> None:
 
 
 def _reconnects(connection: socket.socket) -> bool:
+    return any(module.startswith(_RECONNECTING) for module in _modules_of_holders(connection))
+
+
+def _modules_of_holders(connection: socket.socket) -> list[str]:
     holders = gc.get_referrers(connection)
     holders += gc.get_referrers(*(holder for holder in holders if type(holder) is dict))
-    modules = (str(base.__module__) for holder in holders for base in type(holder).__mro__)
-    return any(module.startswith(_RECONNECTING) for module in modules)
+    return [str(base.__module__) for holder in holders for base in type(holder).__mro__]
 
 
 def _of_log_handlers() -> set[int]:

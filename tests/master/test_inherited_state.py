@@ -1,11 +1,15 @@
 """The connections, threads and generators that an app's import leaves for its workers."""
 
 import http.server
+import re
 import socket
+import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 
+from batchq.master import inherited_sockets
 from tests.support.dependencies import require
 from tests.support.rig import opened
 from tests.support.servers import free_port
@@ -51,7 +55,7 @@ def test_workers_never_use_a_connection_from_the_import(rig, postgres):
     require("psycopg")
     rig.app(RECORD + DATABASE)
     rig.enqueue_many("query", [()] * 2)
-    assert "leaves a connection to " in refusal(rig, **postgres.env)
+    assert re.search(r"leaves a connection to \S+ of psycopg", refusal(rig, **postgres.env))
     rig.run_burst("--preload", **postgres.env)
     assert rig.stats().totals["dead"] == 2
     rig.enqueue_many("query", [()] * 2)
@@ -116,6 +120,35 @@ def test_thread_is_refused_until_the_user_chooses(rig):
     rig.app("from concurrent.futures import ThreadPoolExecutor\nexecutor = ThreadPoolExecutor()\nexecutor.submit(int)")
     assert "leaves the thread ThreadPoolExecutor-0_0" in refusal(rig)
     assert not rig.run_burst(BATCHQ_PRELOAD="true").lines("fork_unsafe")
+
+
+CLIENT = """
+import socket, threading
+class Client(threading.Thread):
+    def __init__(self):
+        super().__init__(daemon=True)
+        self.server = socket.create_server(("127.0.0.1", 0))
+        self.link = socket.create_connection(self.server.getsockname())
+    def run(self):
+        threading.Event().wait()
+client = Client()
+client.start()
+"""
+
+
+def test_refusal_names_the_package_of_each_thread_and_connection(rig):
+    (rig.folder / "analytics.py").write_text(CLIENT)
+    rig.app("import analytics")
+    assert re.search(r"a connection to \S+ of analytics, the thread Thread-\d of analytics", refusal(rig))
+
+
+def test_connection_to_the_agent_of_ddtrace_is_no_obstacle(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as agent, socket.create_connection(agent.getsockname()):
+        peer = f"127.0.0.1:{agent.getsockname()[1]}"
+        assert peer in inherited_sockets.unusable_peers()
+        tracer = SimpleNamespace(agent_trace_url=f"http://localhost:{agent.getsockname()[1]}")
+        monkeypatch.setitem(sys.modules, "ddtrace", SimpleNamespace(tracer=tracer))
+        assert peer not in inherited_sockets.unusable_peers()
 
 
 class Port(http.server.BaseHTTPRequestHandler):

@@ -100,19 +100,19 @@ import numpy as np
 from batchq import App
 from notes import note
 app = App()
-generators = np.random.default_rng().spawn(3)
+import random
+generators = [np.random.default_rng(1), np.random.RandomState(1), random.Random()]
 @app.job
 def draw(n):
-    note(generators[{index}].random())
+    note(*(one.random() for one in generators))
 with app.pool(1, max_jobs=1):
     draw.enqueue_many(zip(range(3)))
 """
 
 
 @pytest.mark.process
-@pytest.mark.parametrize(("index", "distinct", "warnings"), [("0", 1, 1), ("n", 3, 0)])
-def test_only_a_generator_that_several_workers_use_is_reported(tmp_path, index, distinct, warnings):
+def test_workers_of_a_pool_never_repeat_the_numbers_of_an_objects_generator(tmp_path):
     require("numpy")
-    program = Program(tmp_path, {"draws.py": DRAWS.format(index=index)})
-    assert program.run("draws.py").stderr.count("same random numbers") == warnings
-    assert len({number for [number] in program.notes()}) == distinct
+    program = Program(tmp_path, {"draws.py": DRAWS})
+    assert "fork_unsafe" not in program.run("draws.py").stderr
+    assert [len(set(column)) for column in zip(*program.notes(), strict=True)] == [3, 3, 3]

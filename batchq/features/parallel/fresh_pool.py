@@ -40,6 +40,7 @@ class _Plan(NamedTuple):
     map_prefix: str
     argv: list[str]
     earlier_pools: int
+    saved_size: int
 
     @property
     def descriptors(self) -> list[int]:
@@ -64,6 +65,7 @@ class FreshPool(MapPool):
             map_prefix=map_id_prefix.get(),
             argv=sys.argv,
             earlier_pools=inherited_generators.forks.pools,
+            saved_size=self._saved_size,
         )
         with writing_to(self.folder):
             Path(self.folder, _PLAN).write_bytes(pickle.dumps(plan))
@@ -116,6 +118,7 @@ class FreshPool(MapPool):
         plan: _Plan = pickle.loads(Path(folder, _PLAN).read_bytes())
         sys.argv = plan.argv
         inherited_generators.forks.pools = plan.earlier_pools
+        inherited_generators.forks.saved = plan.saved_size
         for descriptor in plan.descriptors:
             os.set_inheritable(descriptor, False)
         MapPool.is_in_new_interpreter = True
@@ -130,10 +133,7 @@ class FreshPool(MapPool):
     def _load_function(self) -> None:
         try:
             self.function = Receiver(self.folder).function
-            # The script's variables arrive in a dict that belongs to no module.
-            inherited_generators.reseed_loaded(
-                getattr(getattr(self.function, "func", self.function), "__globals__", {})
-            )
+            inherited_generators.reseed_loaded()
         except BaseException:
             draft = Path(self.folder, f"{_LOAD_ERROR}.{os.getpid()}")
             draft.write_text(traceback.format_exc().rstrip(), errors="replace")

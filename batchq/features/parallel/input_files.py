@@ -1,6 +1,7 @@
 """The files on which a saved result depends: those that its item names, and those that its call opens for reading.
 
-A file that any call writes is an output, and does not count.
+A file that any call writes is an output, and does not count. A folder that a call lists counts with the names in it,
+and its path ends with a slash.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class Stamp(NamedTuple):
 
     def has_changed(self, path: str) -> bool:
         """A copy has not changed. Nor has a file that is gone, because a program may move its finished inputs."""
+        if path.endswith("/"):
+            return (listing := _listing(path)) is not None and listing.digest != self.digest
         now = _status_of(path)
         if now is None or now == self[:3]:
             return False
@@ -63,10 +66,21 @@ Stamps = dict[str, Stamp | None]
 _opened: dict[str, Status | None] = {}
 #: Those that it has opened for updating, as `numpy.memmap` does by default. They are outputs if they change.
 _updatable: set[str] = set()
+#: The folders that it has listed, with their stamps at the first listing.
+_listed: dict[str, Stamp | None] = {}
 _is_recording = False
 
 
+def _listing(folder: str) -> Stamp | None:
+    with suppress(OSError, ValueError):
+        names = sorted(set(os.listdir(folder)) - {"__pycache__"})
+        return Stamp(len(names), 0, 0, hashlib.sha256(os.fsencode("/".join(names))).hexdigest()[:24], False)
+    return None
+
+
 def stamp_of(path: str) -> Stamp | None:
+    if path.endswith("/"):
+        return _listing(path)
     status = _status_of(path)
     return None if status is None else Stamp.of(path, status)
 
@@ -92,9 +106,11 @@ def call_and_stamp(call: Callable[[], Any], arguments: tuple[Any, ...]) -> tuple
     """Return the result of an item's call, and the stamps of its files."""
     global _is_recording
     _listen()
-    named = {path: status for path in _texts_in(arguments) if (status := _status_of(path))}
+    texts = _texts_in(arguments)
+    named = {path: status for path in texts if (status := _status_of(path))}
     _opened.clear()
     _updatable.clear()
+    _listed.clear()
     _is_recording = True
     try:
         result = call()
@@ -111,7 +127,21 @@ def call_and_stamp(call: Callable[[], Any], arguments: tuple[Any, ...]) -> tuple
         # Native code or another program has written a named file that changes during the call.
         is_output = before is None or named.get(path, before if path in _updatable else now) != now
         stamps[path] = None if before is None or is_output else Stamp.of(path, before, is_named=path in named)
-    return result, stamps
+    return result, _with_folders(stamps, texts) if _listed else stamps
+
+
+def _with_folders(stamps: Stamps, texts: list[str]) -> Stamps:
+    """Add the listed folders. An item that names one also names everything in it."""
+    written = {os.path.dirname(os.path.abspath(path)) for path, stamp in stamps.items() if stamp is None}
+    for folder, stamp in _listed.items():
+        if (version := _listing(folder) if os.path.abspath(folder) in written else stamp) is not None:
+            stamps[folder] = version
+    given = {os.path.abspath(text) for text in texts if text}
+    roots = tuple(os.path.join(root, "") for root in map(os.path.abspath, _listed) if root in given)
+    for path, stamp in stamps.items():
+        if stamp is not None and os.path.join(os.path.abspath(path), "").startswith(roots):
+            stamps[path] = stamp._replace(is_named_by_item=True)
+    return stamps
 
 
 def _texts_in(arguments: tuple[Any, ...]) -> list[str]:
@@ -134,8 +164,20 @@ def _listen() -> None:
             # A database changes with the calls' own writes, so it counts as an output.
             file = details[1] if event == "os.rename" else details[0]
             _record(file, details[2] if event == "open" else os.O_WRONLY)
+        elif event in {"os.listdir", "os.scandir"} and _is_recording:
+            _record_listing(details[0] or ".", sys._getframe(1).f_globals.get("__name__", ""))
 
     sys.addaudithook(hook)
+
+
+def _record_listing(folder: object, module: str) -> None:
+    """An import lists the folders in `sys.path`, which include the script's."""
+    if not isinstance(folder, str | bytes | PurePath) or module.startswith(("importlib", "_frozen_importlib")):
+        return
+    path = os.path.join(os.fsdecode(folder), "")
+    if path not in _listed and not path.startswith(_IGNORED_FOLDERS):
+        _listed[path] = None  # The next line causes this event again.
+        _listed[path] = _listing(path)
 
 
 def _record(file: object, flags: int) -> None:

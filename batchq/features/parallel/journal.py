@@ -151,10 +151,15 @@ class GroupRunner:
     ) -> tuple[int, bytes]:
         enter(index)
         try:
+            inherited_generators.before_item()
             arguments = load(data, self.folder, index, "item")
             if self.saved is None:
-                return RESULT, dump(self._call(arguments, pid), self.folder, index, "result")[0]
+                result = self._call(arguments, pid)
+                inherited_generators.after_item()
+                return RESULT, dump(result, self.folder, index, "result")[0]
             result, stamps = call_and_stamp(partial(self._call, arguments, pid), arguments)
+            for digest in inherited_generators.after_item():
+                self.saved.note_generator(digest, name)
             return RESULT, self.saved.save(name, result, stamps)
         except (JobTimeout, JobCancelled, WriteError):
             raise
@@ -175,7 +180,6 @@ class GroupRunner:
                 import asyncio
 
                 result = asyncio.run(result)
-            inherited_generators.after_item()
             return result
         finally:
             if os.getpid() != pid:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import copyreg
-import pickle
 import sys
-from functools import cache
 from typing import Any
 
 _ADVICE = (
@@ -13,6 +10,17 @@ _ADVICE = (
     "function. For scratch work, call its copy()."
 )
 _has_loaded_one = False
+
+
+def item_reducers() -> dict[type, Any]:
+    """Return the entries that the dispatch table of a map's items needs."""
+    memmap = getattr(sys.modules.get("numpy"), "memmap", None)
+    return {} if memmap is None else {memmap: _reduce_any}
+
+
+def _reduce_any(value: Any) -> Any:
+    reduced = reduce(value)
+    return value.__reduce_ex__(5) if reduced is NotImplemented else reduced
 
 
 def reduce(value: Any) -> Any:
@@ -28,26 +36,6 @@ def _read_only(array: Any, kind: type) -> Any:
     _has_loaded_one = True
     array.flags.writeable = False
     return array.view(kind)
-
-
-def item_pickler() -> type[pickle.Pickler]:
-    """Return the fastest class that handles memmaps."""
-    memmap = getattr(sys.modules.get("numpy"), "memmap", None)
-    return pickle.Pickler if memmap is None else _pickler_for(memmap, len(copyreg.dispatch_table))
-
-
-@cache
-def _pickler_for(memmap: type, _registered: int) -> type[pickle.Pickler]:
-    def reduce_any(value: Any) -> Any:
-        reduced = reduce(value)
-        return value.__reduce_ex__(5) if reduced is NotImplemented else reduced
-
-    class Pickler(pickle.Pickler):
-        __slots__ = ()
-        # Unlike `reducer_override`, a table costs nothing for other objects.
-        dispatch_table = {**copyreg.dispatch_table, memmap: reduce_any}  # noqa: RUF012
-
-    return Pickler
 
 
 def explain(error: Exception) -> None:

@@ -13,10 +13,10 @@ from batchq.core.util.durations import Duration
 from batchq.features.parallel.journal import GroupRunner
 from batchq.integrations import multiprocessing
 from batchq.master.local_pool import LocalPool
-from batchq.system import inherited_files
+from batchq.system import inherited_files, inherited_generators
 
 if TYPE_CHECKING:
-    from batchq.features.parallel.saved_results import ResultWriter
+    from batchq.features.parallel.saved_results import ResultWriter, SavedResults
 
 
 class PoolOptions(NamedTuple):
@@ -40,7 +40,10 @@ class MapPool(LocalPool):
         self.options = options
         self.app = App(max_attempts=1, history="off", timeout=options.timeout, max_rss_hard=options.max_rss_hard)
         self.app.producer.uses_project_settings = False
-        self.item_pickler: type[pickle.Pickler] | None = None
+        #: The class that pickles the items must derive from this one.
+        self.item_pickler: type[pickle.Pickler] = pickle.Pickler
+        #: The results of earlier runs, whose random numbers this run must not repeat.
+        self.saved: SavedResults | None = None
         # A function often opens its output at its first call, and a map that fails kills its workers.
         self._adopt_outputs_once = cache(inherited_files.adopt_outputs)
         given = {"processes": options.processes, "keep_worker": options.keep_worker}
@@ -53,8 +56,19 @@ class MapPool(LocalPool):
 
     def _launch(self, channel: socket.socket) -> None:
         self._callers_queues = multiprocessing.find_queues()
-        super()._launch(channel)
+        inherited_generators.forks.saved = self._saved_size
+        try:
+            super()._launch(channel)
+        finally:
+            inherited_generators.after_map_fork()
         self._callers_queues.clear()
+
+    @property
+    def _saved_size(self) -> int:
+        return 0 if self.saved is None else self.saved.size
+
+    def _find_generators(self) -> None:
+        inherited_generators.find_for_map(() if self.saved is None else self.saved.used_generators())
 
     def _detach(self) -> None:
         super()._detach()

@@ -1,5 +1,6 @@
 """Saved results follow the files from which they were computed."""
 
+import functools
 import os
 import subprocess
 from pathlib import Path
@@ -84,7 +85,60 @@ def test_file_that_is_edited_after_the_call_has_read_it_has_changed():
         return text
 
     computed(read_during_edit, [1])
-    assert computed(read_during_edit, [1]) == [1]
+    with pytest.raises(ConfigError, match="before a change to rates"):
+        computed(read_during_edit, [1])
+
+
+def test_file_that_the_function_caches_is_part_of_the_function():
+    rates = functools.cache(lambda: read("rates"))
+    computed(lambda _: rates(), [1, 2])
+    Path("rates").write_text("changed")
+    with pytest.raises(ConfigError, match="before a change to rates"):
+        computed(abs, [1, 2])
+
+
+def test_item_names_its_file_however_the_call_spells_the_path():
+    computed(lambda path: read(Path(path).resolve()), "ab")
+    Path("b").write_text("changed")
+    assert computed(read, "ab") == ["b"]
+
+
+def test_item_is_computed_again_after_any_change_in_the_folder_that_it_names():
+    def total(folder):
+        Path(folder, "total").write_text("".join(map(read, Path(folder).rglob("*.txt"))))
+
+    for name in ("north/old/1.txt", "south/1.txt"):
+        Path(name).parent.mkdir(parents=True)
+        Path(name).touch()
+    computed(total, items := ["north", "south"])
+    assert computed(total, items) == []
+    for change in (
+        Path("north/2.txt").touch,
+        Path("north/old/2.txt").touch,
+        lambda: Path("north/2.txt").write_text("5"),
+    ):
+        change()
+        assert computed(total, items) == ["north"]
+
+
+def test_listed_folder_is_part_of_the_function_unless_calls_write_to_it(monkeypatch):
+    def convert(number):
+        import late  # noqa: F401
+
+        Path(f"out/{number}").write_text(str(len(os.listdir("in")) + len(os.listdir("out"))))
+
+    for folder in ("in", "out"):
+        os.mkdir(folder)
+    Path("late.py").touch()
+    monkeypatch.syspath_prepend(os.getcwd())
+    computed(convert, [1, 2])
+    Path("beside the script").touch()
+    assert computed(convert, [1, 2]) == []
+    Path("in/new").touch()
+    with pytest.raises(ConfigError, match="before a change to in/"):
+        computed(convert, [1, 2])
+    os.unlink("run/function.json")
+    assert computed(convert, [1, 2]) == computed(convert, [1, 2]) == []
 
 
 def test_shared_file_is_part_of_the_function_until_its_change_is_accepted():

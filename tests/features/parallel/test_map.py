@@ -444,11 +444,18 @@ def test_one_worker_draws_the_numbers_of_a_plain_loop(script):
     assert script(source).stdout.strip() == "True"
 
 
-def test_seeded_generator_in_an_object_serves_only_one_worker(script):
+each_generator = pytest.mark.parametrize(
+    "new",
+    ["numpy.random.default_rng", "random.Random", pytest.param("numpy.random.RandomState", marks=pytest.mark.slow)],
+)
+
+
+@each_generator
+def test_seeded_generator_in_an_object_serves_only_one_worker(script, new):
     require("numpy")
     source = """
-import numpy
-agents = [{"rng": numpy.random.default_rng(seed)} for seed in range(2)]
+import numpy, random
+agents = [{"rng": NEW(seed)} for seed in range(2)]
 def draw(name, number):
     meet(name)
     return agents[number]["rng"].random()
@@ -456,20 +463,59 @@ for name, numbers in (("a", [0, 1]), ("b", [0, 0])):
     results = batchq.map(draw, [name] * 2, numbers, processes=2, return_exceptions=True)
     print(*sorted(type(one).__name__ for one in results))
 """
-    done = script(MEET + source)
+    done = script(MEET + source.replace("NEW", new))
     assert done.stdout.splitlines() == ["float float", "ConfigError float"]
     assert "fork_unsafe" not in done.stderr
+
+
+@both_kinds
+def test_items_may_hold_one_generator_but_not_draw_from_it(script):
+    require("numpy")
+    source = """
+    import numpy, random
+    shared = [numpy.random.default_rng(1), numpy.random.RandomState(1), random.Random(1)]
+    items = [(shared, own) for own in numpy.random.default_rng(2).spawn(8)]
+    uses = [lambda item: item[1].random(), lambda item: item[0][0].spawn(1)[0].random()]
+    uses += [lambda item, n=n: item[0][n].random() for n in range(3)]
+    results = batchq.map(lambda n, item: uses[n](item), [0, 0, 1, 2, 3, 4, 0], items, return_exceptions=True)
+    print(*("refused" if "rng.spawn" in str(one) else type(one).__name__ for one in results))
+    """
+    assert script(source).stdout.split() == ["float", "float", *["refused"] * 4, "float"]
+
+
+def test_resumed_map_repeats_no_draw_of_its_earlier_runs(script):
+    source = """
+    import random
+    rng, held, own = random.Random(1), [random.Random(2)], [random.Random(n) for n in range(3, 7)]
+    def trial(number, uses_held):
+        return (held[0] if uses_held else rng).random(), own[number].random()
+    uses = [True, False, False, True]
+    results = list(batchq.map(trial, range(COUNT), uses, processes=1, resume="run", return_exceptions=True))
+    print(len({one[0] for one in results[:3]}), *(type(one).__name__ for one in results[3:]))
+    """
+    assert [script(source.replace("COUNT", count)).stdout.strip() for count in "24"] == ["2", "3 ConfigError"]
+
+
+def test_error_names_the_connection_that_the_workers_have_closed(script):
+    source = """
+    import socket
+    server = socket.create_server(("127.0.0.1", 0))
+    link = socket.create_connection(server.getsockname())
+    for error in batchq.map(lambda n: link.sendall(b"x" * (1 // n)), [0, 1], processes=1, return_exceptions=True):
+        print(f"connection to 127.0.0.1:{server.getsockname()[1]}, which is closed" in "".join(error.__notes__))
+    """
+    assert script(source).stdout.split() == ["False", "True"]
 
 
 def test_resume_computes_an_item_again_after_its_file_has_changed(script, tmp_path):
     source = """
     def total(name):
         print("computing", name)
-        return sum(map(int, open(f"{name}.txt")))
-    print(*batchq.map(total, "ab", processes=1, resume="run"))
+        return sum(map(int, open(name)))
+    print(*batchq.map(total, ["a.txt", "b.txt"], processes=1, resume="run"))
     """
     (tmp_path / "a.txt").write_text("1\n2\n")
     (tmp_path / "b.txt").write_text("3\n4\n")
     script(source)
     (tmp_path / "b.txt").write_text("3\n40\n")
-    assert script(source).stdout.splitlines() == ["computing b", "3 43"]
+    assert script(source).stdout.splitlines() == ["computing b.txt", "3 43"]
