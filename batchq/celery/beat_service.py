@@ -8,7 +8,9 @@ from typing import Any
 from celery.beat import ScheduleEntry, Scheduler
 
 from batchq.app import App
+from batchq.celery.beat import Beat
 from batchq.celery.messages import handler_name, schedule_name
+from batchq.celery.sender import Sender
 from batchq.celery.settings import BEAT_OPTION
 from batchq.errors import StoreError
 
@@ -16,6 +18,7 @@ from batchq.errors import StoreError
 def leave_entries_to_pool(scheduler: Scheduler, app: App) -> None:
     """Make Celery's own scheduler skip them. Another one may send something else for an entry of the same name."""
     if type(scheduler).__module__ != "celery.beat":
+        _refuse_if_pool_runs_entries(scheduler, app)
         return
     if not scheduler.app.conf.broker_transport_options.get(BEAT_OPTION, True):
         return
@@ -32,6 +35,17 @@ def leave_entries_to_pool(scheduler: Scheduler, app: App) -> None:
             send(entry, producer)
 
     scheduler.apply_entry = apply_entry
+
+
+def _refuse_if_pool_runs_entries(scheduler: Scheduler, app: App) -> None:
+    """This also applies while no pool runs, because one may start later."""
+    if Beat(Sender(scheduler.app, app)).would_run_entries():
+        # Celery only logs any other exception of a signal's receiver.
+        raise SystemExit(
+            f"batchq's pools run the entries of beat_schedule, so {type(scheduler).__name__} would run them a second "
+            f'time. To leave them to this scheduler, set "{BEAT_OPTION}" to False in broker_transport_options, and '
+            "reload the pools."
+        )
 
 
 def _is_in_pool(app: App, entry: ScheduleEntry) -> bool:

@@ -8,6 +8,23 @@ from batchq.core.util.json import orjson
 
 #: A job is parked at least this many times, however short `unknown_grace` is.
 PARKS = 5
+#: A worker's parked jobs return no closer together than this, so that they leave time for the others.
+GAP_MS = 2
+#: The jobs that a worker can park at once without a longer delay, and the most that is added to one.
+FREE_JOBS, MAX_ADDED_MS = 1000, 600_000
+
+
+class Spacing:
+    """Spreads the return of one worker's parked jobs. A flood of them would otherwise come due together."""
+
+    def __init__(self) -> None:
+        self._busy_until_ms = 0
+
+    def added_ms(self, now_ms: int) -> int:
+        """Return what to add to the delay of the job that is parked now."""
+        backlog_ms = min(max(0, self._busy_until_ms - now_ms), MAX_ADDED_MS) + GAP_MS
+        self._busy_until_ms = now_ms + backlog_ms
+        return max(0, backlog_ms - FREE_JOBS * GAP_MS)
 
 
 class Parking(NamedTuple):

@@ -82,7 +82,7 @@ def test_every_method_that_uses_the_store_has_an_async_form():
 
     local = {
         *("add", "add_middleware", "after", "allow_failure", "batch", "call", "close", "configure"),
-        *("current_workflow", "job"),
+        *("current_workflow", "immediately", "job"),
         *("limit_queue", "never_create_spool", "on_dead", "on_worker_start", "on_worker_stop", "pool"),
         *("pack_result", "schedule", "testing", "workflow"),
     }

@@ -48,16 +48,14 @@ def test_stats_have_the_documented_shape(app: App, deliver: Any, recorder: Recor
     assert app.stats()["queues"]["webhooks"]["paused"] is False
 
 
-def test_stats_report_an_unavailable_store_without_counts(app: App, recorder: RecordingStore) -> None:
+def test_stats_raise_in_an_outage(app: App, recorder: RecordingStore) -> None:
 
     def unavailable() -> list[str]:
         raise StoreUnavailable("connection refused")
 
     recorder.queues = unavailable  # type: ignore[method-assign]
-    stats = app.stats()
-    assert stats["store"]["up"] is False
-    assert stats["store"]["error"] == "connection refused"
-    assert stats["queues"] == {}
+    with pytest.raises(StoreUnavailable, match="connection refused"):
+        app.stats()
 
 
 def test_stats_count_inbox_files_of_the_store_or_the_fallback_spool(tmp_path: Any) -> None:

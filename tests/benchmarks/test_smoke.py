@@ -30,6 +30,7 @@ NAMES = (
     "idle",
     "mapping",
     "mixed",
+    "parked",
     "promote",
     "schedules",
     "soak",

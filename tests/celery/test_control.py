@@ -9,7 +9,7 @@ from tests.support.servers import free_port
 
 require("celery")
 
-from celery import Celery, exceptions  # noqa: E402
+from celery import Celery, chord, exceptions  # noqa: E402
 
 from batchq.celery import revocations  # noqa: E402
 from batchq.celery.events import Bus  # noqa: E402
@@ -90,3 +90,13 @@ def test_revoked_tasks_use_no_turn_of_the_rate_limit(site):
     wanted = site.task("hourly").delay()
     site.burst()
     assert wanted.state == "SUCCESS"
+
+
+@pytest.mark.parametrize("serializer", ["json", pytest.param("pickle", marks=pytest.mark.slow)])
+def test_cancelling_a_waiting_task_ends_its_chord(site, serializer):
+    members = [site.task("add").s(number, 1).set(serializer=serializer, countdown=number * 3600) for number in range(2)]
+    cancelled, plain = members[1].freeze(), site.task("add").delay(1, 2)
+    result = chord(members, site.task("total").s()).delay()
+    assert site.jobs.cancel([cancelled.id, plain.id]) == ["marked", "cancelled"]
+    site.burst()
+    assert (cancelled.state, result.state) == ("REVOKED", "FAILURE")

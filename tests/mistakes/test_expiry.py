@@ -1,21 +1,23 @@
-"""A job that will expire before it is due causes a warning."""
+"""A job that will expire before it is due is refused."""
 
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from batchq import App
+from batchq import App, ConfigError
 
 
-@pytest.mark.parametrize(("due_h", "warnings"), [(1, 0), (24, 1)])
 @pytest.mark.parametrize("dated", ["due time", "deadline"])
-def test_job_is_accepted_and_one_warning_is_logged(caplog, dated, due_h, warnings):
-    now, delay, life = datetime.now(UTC), timedelta(hours=due_h), timedelta(hours=2)
+def test_job_is_accepted_only_if_it_is_due_before_its_deadline(dated):
+    now, life = datetime.now(UTC), timedelta(hours=2)
+
+    def enqueue(delay):
+        if dated == "due time":
+            return app.call("remind").options(expires=life).enqueue_at(now + delay)
+        return app.call("remind").options(expires=now + life).enqueue_in(delay)
+
     with App("memory:") as app:
-        for _ in range(2):
-            if dated == "due time":
-                ref = app.call("remind").options(expires=life).enqueue_at(now + delay)
-            else:
-                ref = app.call("remind").options(expires=now + life).enqueue_in(delay)
-            assert ref.created
-    assert caplog.text.count("expires_before_due") == warnings
+        accepted = enqueue(timedelta(hours=1))
+        with pytest.raises(ConfigError, match="would expire before it is due"):
+            enqueue(timedelta(hours=24))
+        assert [job.id for job in app.jobs()] == [accepted.id]

@@ -5,7 +5,7 @@ import pytest
 from batchq import App
 from batchq.core.formats.record import stamp_row
 from batchq.job import Claim, NewJob, Snoozed, pack_row
-from batchq.worker.parking import Parking
+from batchq.worker.parking import FREE_JOBS, GAP_MS, Parking, Spacing
 from batchq.worker.runner import Runner
 from tests.support.logs import reasons
 
@@ -68,3 +68,17 @@ def test_uncounted_claims_are_not_parkings(app):
 )
 def test_only_a_parking_of_the_current_run_is_continued(entry, expected):
     assert Parking.read(entry, ready_ms=100, now_ms=500) == expected
+
+
+def test_job_is_logged_only_when_it_is_first_parked(app, caplog):
+    with app.testing() as jobs:
+        app.store.enqueue("default", [NewJob("a", pack_row("removed"))])
+        jobs.run_for(3 * MINUTE_S)
+    assert len(reasons(caplog, "parked")) == 1
+
+
+def test_flood_of_parked_jobs_returns_at_a_limited_rate():
+    spacing = Spacing()
+    added_ms = [spacing.added_ms(0) for _ in range(FREE_JOBS + 2)]
+    assert (set(added_ms[:FREE_JOBS]), added_ms[FREE_JOBS:]) == ({0}, [GAP_MS, 2 * GAP_MS])
+    assert spacing.added_ms(FREE_JOBS * GAP_MS) == 0

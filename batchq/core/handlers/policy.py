@@ -17,6 +17,8 @@ from batchq.job import pack_error
 if TYPE_CHECKING:
     from uuid import UUID
 
+    from batchq.core.values.arity import Arity
+
 Unique = bool | str | Callable[..., "str | int | UUID"]
 UniqueUntil = Literal["end", "start"]
 #: The `group` or `sequence` option: a name, or a function of the arguments that returns a name or None.
@@ -71,12 +73,18 @@ class Policy:
         return bool(self.debounce_ms or (self.immediate and self.unique))
 
     def fields(
-        self, handler: str, args: Sequence[Any], kwargs: Mapping[str, Any], packed: bytes, ambient: Ambient
+        self,
+        handler: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        packed: bytes,
+        ambient: Ambient,
+        arity: Arity | None = None,
     ) -> dict[str, Any]:
         """Return one job's policy as it is stored. `packed` is its row from the arguments onwards."""
         fields: dict[str, Any] = {}
         if self.unique:
-            key = self._key(args, kwargs, packed)
+            key = _key_of_arguments(args, packed, arity) if self.unique is True else self._given_key(args, kwargs)
             if ambient.scopes:
                 key = _digest(orjson.dumps(["scope", *ambient.scopes, key]))
             fields["key"] = f"{handler} {key}"
@@ -106,16 +114,7 @@ class Policy:
                 fields["halt"] = True
         return fields
 
-    def _key(self, args: Sequence[Any], kwargs: Mapping[str, Any], packed: bytes) -> str:
-        if self.unique is True:
-            arguments = b"{" + packed.removeprefix(b",")
-            # Positional arguments without objects are already in canonical form.
-            if b"{" in packed or b'"typed"' in packed:
-                row = orjson.loads(arguments)
-                if row.pop("typed", None) and blobs_of_row(b'{"job":""' + packed):
-                    raise TypeError("unique=True cannot compare arguments that are in blobs. Pass a key or a function.")
-                arguments = orjson.dumps(row, option=orjson.OPT_SORT_KEYS)
-            return _digest(arguments)
+    def _given_key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         key = name_part(self.unique(*args, **kwargs), "unique") if callable(self.unique) else self.unique
         if isinstance(key, bool) or not isinstance(key, str | int) or key == "":
             from uuid import UUID  # Slow to import, and most producers do not need it.
@@ -127,6 +126,21 @@ class Policy:
                 )
         key = str(key)
         return key if _PLAIN_KEY.fullmatch(key) else _digest(key.encode(errors="surrogatepass"))
+
+
+def _key_of_arguments(args: Sequence[Any], packed: bytes, arity: Arity | None) -> str:
+    """Return the same key for every spelling of a call, if the handler's parameters are known."""
+    arguments = b"{" + packed.removeprefix(b",")
+    # Required positional arguments without objects are already in canonical form.
+    if b"{" not in packed and b'"typed"' not in packed and not (arity and arity.may_have_default(args)):
+        return _digest(arguments)
+    row = orjson.loads(arguments)
+    if row.pop("typed", None) and blobs_of_row(b'{"job":""' + packed):
+        raise TypeError("unique=True cannot compare arguments that are in blobs. Pass a key or a function.")
+    if arity is not None:
+        spelled = arity.respell(row.get("args", []), row.get("kwargs", {}))
+        row = {name: values for name, values in zip(("args", "kwargs"), spelled, strict=True) if values}
+    return _digest(orjson.dumps(row, option=orjson.OPT_SORT_KEYS))
 
 
 def check_label(value: object, option: str) -> str:

@@ -87,7 +87,7 @@ class JobBuilder:
         row = (as_tagged(start) if packed.startswith(TAGGED_START) else start) + fields + packed
         if options.policy is not None or ambient.group:
             policy = options.policy or _NO_POLICY
-            if stored := policy.fields(self._name, args, kwargs, packed, ambient):
+            if stored := policy.fields(self._name, args, kwargs, packed, ambient, self._arity):
                 row = with_policy(row, stored)
             delay_ms = initial_delay_ms(policy, delay_ms, fire_ms)
         # `by_name` and `names` do not count, so that the same arguments fit with and without the code.

@@ -86,6 +86,35 @@ def _copy_without_members(value: Any) -> Any:
     return value.value if equals_its_value(value) else value
 
 
+def without_subclasses(value: Any) -> Any:
+    """Like `without_numpy`, for subclasses of str, dict and list, such as a rendered template."""
+    try:
+        return _copy_without_subclasses(value)
+    except RecursionError:
+        return value
+
+
+def _copy_without_subclasses(value: Any) -> Any:
+    kind = type(value)
+    if issubclass(kind, Enum):
+        return value
+    if issubclass(kind, str):
+        return str.__str__(value)
+    if kind is dict or (issubclass(kind, dict) and _shows_its_items(value)):
+        return {_copy_without_subclasses(key): _copy_without_subclasses(item) for key, item in value.items()}
+    if kind is list or (issubclass(kind, list) and len(value) == list.__len__(value)):
+        return [_copy_without_subclasses(item) for item in value]
+    return value
+
+
+def _shows_its_items(value: dict[Any, Any]) -> bool:
+    """A form shows one of the values that it stores for each key, and a defaultdict has a value for any key."""
+    if hasattr(type(value), "__missing__"):
+        return False
+    shown = {key: id(item) for key, item in value.items()}
+    return shown == {key: id(item) for key, item in dict.items(value)}
+
+
 def equals_its_value(member: object) -> bool:
     """Whether this is an enum member that a string or an integer can stand for."""
     return isinstance(member, Enum) and isinstance(member, str | int) and member == member.value

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import deepcopy
 from datetime import date, datetime
 from decimal import Decimal
+from enum import Enum
 from functools import lru_cache
 from itertools import chain
 from operator import attrgetter
@@ -106,12 +107,15 @@ class Survey(NamedTuple):
     unset_fields: bool = True
     #: The result of `_zone_name` for its aware datetimes, or None if they are unknown.
     zones: Collection[str | None] | None = None
+    #: Its enum members, or None if they are unknown.
+    members: Collection[Enum] | None = None
 
 
 def survey(value: Any) -> Survey:
     """Examine a value level by level, and all instances of a class at once. Nothing is ruled out for an unusual one."""
     has_subclasses = has_unset = False
     zones: set[str | None] = set()
+    members: list[Enum] = []
     level = [value]
     for _ in range(MAX_DEPTH):
         kinds, below = set(map(type, level)), list[Any]()
@@ -131,10 +135,12 @@ def survey(value: Any) -> Survey:
                 return Survey()
             if issubclass(kind, datetime):
                 zones.update([_zone_name(one) for one in values if one.tzinfo])
+            elif issubclass(kind, Enum):
+                members += values
             elif kind is not dict and issubclass(kind, dict):
                 has_subclasses = True
         if not below:
-            return Survey(has_subclasses, has_unset, zones)
+            return Survey(has_subclasses, has_unset, zones, members)
         level = below
     return Survey()
 
@@ -167,6 +173,25 @@ def zones_in(value: Any, path: str, found: Survey | None = None) -> dict[str, st
             return {where: name for where, name in aware.items() if name}
     name = next(iter(names), None)
     return {path: name} if name else {}
+
+
+def numbered_members(value: Any, found: Survey | None = None) -> dict[str, Enum]:
+    """Return the enum members whose value is an integer, by their class and value."""
+    members = (found or survey(value)).members
+    if members is None:
+        members = [one for _, one in leaves(value, "") if isinstance(one, Enum)]
+    return {f"{type(one).__name__}.{one.value}": one for one in members if type(one.value) is int}
+
+
+def check_members(value: Any, path: str, names: Mapping[str, str]) -> None:
+    """Raise ValueError if a decoded value has another member than was sent, as after a change to `auto()` values."""
+    for key, member in numbered_members(value).items():
+        sent = names.get(key, str(member.name))
+        if sent != str(member.name) and type(member).__members__.get(sent) is not member:
+            raise ValueError(
+                f"{path} was sent as {type(member).__name__}.{sent:.60}, but its number now means {member.name}. Keep "
+                "the numbers of an enum, and the old name as an alias, until the waiting jobs have run."
+            )
 
 
 def _zone_name(value: datetime) -> str | None:

@@ -266,8 +266,7 @@ def failing(place):
     """A finished import with a dead row and a rejected total."""
     shop = Shop(place).deploy("n: int, color: str")
     shop.fatal.append("pink")
-    with pytest.warns(UserWarning, match="may hold totals"):
-        shop.send(WITH_TOTAL)
+    shop.send(WITH_TOTAL)
     shop.work()
     return shop
 

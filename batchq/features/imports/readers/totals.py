@@ -1,14 +1,16 @@
-"""The words that mark a row of totals. A word alone only causes a warning or advice."""
+"""Finds rows of totals. A word for totals alone only causes a warning or advice, because it can be a name."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from operator import add
 
 from batchq.core.values.cells import Numbers
 
 IS_TOTAL = "the row is a total of the rows above it. Delete it, or use --exclude-rows"
+IS_LABELLED_TOTAL = "the row is labelled as a total. Delete it, or use --exclude-rows"
 #: The start of the advice that ends a warning about totals.
 LEAVE_OUT = " To leave out such rows"
 #: The first total is sought in this many rows, because summing makes a row 30% slower.
@@ -32,6 +34,12 @@ TOTALS = frozenset(form for word in _WORDS for form in _forms(word))
 LABELLED_TOTAL = re.compile(f"(?:{_ANY_WORD}): ", re.IGNORECASE)
 #: One of the words at the start or the end of a cell. This is a sign only in a rejected row at the end of a table.
 TOTAL_WORD = re.compile(rf"^(?:{_ANY_WORD})\b|\b(?:{_ANY_WORD}):?$", re.IGNORECASE)
+_NUMBER = re.compile(r"\W*\d[\d\s.,']*\W*")
+
+
+def is_label(cell: str) -> bool:
+    """Return whether a cell is a word for totals, alone or before a colon."""
+    return cell in TOTALS or (": " in cell and LABELLED_TOTAL.match(cell) is not None)
 
 
 def has_total(cells: Iterable[object]) -> bool:
@@ -67,13 +75,64 @@ class Sums:
         self._sums = list(map(add, self._sums, numbers))
         return self._has_found
 
+    def of(self, rows: Sequence[Sequence[str]]) -> list[float]:
+        return [sum(_number(row[place], column) for row in rows) for place, column in self._columns]
+
+    def is_rounded_sum(self, cells: Sequence[str], other_sums: list[float], other_rows: int) -> bool:
+        """Return whether a row's numbers are within a rounding of the sums of the rows above it, or of other rows."""
+        numbers = self.of([cells])
+        candidates = (self._sums, self._rows), (other_sums, other_rows)
+        return any(numbers) and any(_are_rounded_sums(numbers, sums, rows) for sums, rows in candidates)
+
     def _count_texts(self, cells: Sequence[str]) -> int:
         """Count the filled cells outside the columns of numbers."""
         return sum(map(bool, cells)) - sum(bool(cells[place]) for place, _ in self._columns)
 
 
-def _is_sum(number: float, total: float) -> bool:
-    return not number or abs(number - total) < 0.005
+class Labels:
+    """Finds the totals that their first cell labels, although they do not add up exactly or come first.
+
+    Such a row lacks a text that all other rows of the sample have, or its numbers are nearly the sums.
+    """
+
+    def __init__(self, sample: Sequence[Sequence[str]], width: int, sums: Sums | None) -> None:
+        self._others = [row for row in sample if len(row) == width and any(row) and not is_label(row[0])]
+        self._sums = sums
+
+    def is_total(self, cells: Sequence[str]) -> bool:
+        if not self._others or not is_label(cells[0]):
+            return False
+        if any(_is_empty(cells[place]) for place in self._text_places if place < len(cells)):
+            return True
+        is_whole = len(cells) == len(self._others[0])
+        if self._sums is None or not is_whole:
+            return False
+        return self._sums.is_rounded_sum(cells, self._sample_sums, len(self._others))
+
+    @cached_property
+    def _sample_sums(self) -> list[float]:
+        return [] if self._sums is None else self._sums.of(self._others)
+
+    @cached_property
+    def _text_places(self) -> list[int]:
+        columns = enumerate(zip(*self._others, strict=True))
+        return [place for place, cells in columns if not any(map(_is_empty, cells)) and any(map(_is_text, cells))]
+
+
+def _is_empty(cell: object) -> bool:
+    return type(cell) is str and not cell.strip(" -")
+
+
+def _is_text(cell: object) -> bool:
+    return type(cell) is str and _NUMBER.fullmatch(cell) is None
+
+
+def _are_rounded_sums(numbers: list[float], sums: list[float], rows: int) -> bool:
+    return rows > 1 and all(_is_sum(number, total, rows + 1) for number, total in zip(numbers, sums, strict=True))
+
+
+def _is_sum(number: float, total: float, roundings: int = 1) -> bool:
+    return not number or abs(number - total) < 0.005 * roundings
 
 
 def _has_word(cells: Sequence[str]) -> bool:
