@@ -19,6 +19,7 @@ from kombu import Queue  # noqa: E402
 from kombu.common import Broadcast  # noqa: E402
 from kombu.exceptions import OperationalError  # noqa: E402
 
+from batchq.admin.stats import stats_of  # noqa: E402
 from batchq.celery import revocations  # noqa: E402
 from batchq.celery.messages import record_of, to_message  # noqa: E402
 from batchq.celery.options import priority_of  # noqa: E402
@@ -177,7 +178,7 @@ def test_health_check_fails_while_no_task_is_accepted(new_app, monkeypatch, fall
         connection.ensure_connection(max_retries=0)
     if fallback == "true":
         app.send_task("add", ignore_result=True)
-        assert jobs_of(app).stats()["spool"]["jobs"] == 1
+        assert stats_of(jobs_of(app).producer)["spool"]["jobs"] == 1
 
 
 def test_celery_cannot_consume(site):
@@ -211,7 +212,7 @@ def test_outage_uses_the_fallback_spool(new_app, monkeypatch):
     monkeypatch.setenv("BATCHQ_FALLBACK_EPHEMERAL", "true")
     app = new_app(f"redis://127.0.0.1:{free_port()}/0")
     app.send_task("add")
-    assert jobs_of(app).stats()["spool"]["jobs"] == 1
+    assert stats_of(jobs_of(app).producer)["spool"]["jobs"] == 1
 
     monkeypatch.setenv("BATCHQ_FALLBACK", "false")
     with pytest.raises(OperationalError):

@@ -78,7 +78,11 @@ def stored_jobs():
 def test_serialized_jobs_equal_those_of_0_2_0_apart_from_the_names():
     recorded = Path(__file__).with_name("data") / "rows-0.2.0.txt"
     lines = [line.replace(',"names":"at n"', "") for line in stored_jobs()]
-    assert lines == recorded.read_text("utf-8").splitlines()
+    # The key of a call with a keyword that could be positional is now that of the positional call.
+    respelled = recorded.read_text("utf-8").replace(
+        "#1c22448b3afebef4797bfa12544c95d2", "#84584ec3979a32fa1b0bcb5896f72893"
+    )
+    assert lines == respelled.splitlines()
 
 
 def keywords(function):
