@@ -38,7 +38,7 @@ def leave_entries_to_pool(scheduler: Scheduler, app: App) -> None:
 
 
 def _refuse_if_pool_runs_entries(scheduler: Scheduler, app: App) -> None:
-    """This also applies while no pool runs, because one may start later."""
+    """Decide from the configuration, because a pool may start later."""
     if Beat(Sender(scheduler.app, app)).would_run_entries():
         # Celery only logs any other exception of a signal's receiver.
         raise SystemExit(

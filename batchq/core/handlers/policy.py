@@ -84,10 +84,7 @@ class Policy:
         """Return one job's policy as it is stored. `packed` is its row from the arguments onwards."""
         fields: dict[str, Any] = {}
         if self.unique:
-            key = _key_of_arguments(args, packed, arity) if self.unique is True else self._given_key(args, kwargs)
-            if ambient.scopes:
-                key = _digest(orjson.dumps(["scope", *ambient.scopes, key]))
-            fields["key"] = f"{handler} {key}"
+            fields["key"] = f"{handler} {self._key(args, kwargs, packed, ambient, arity)}"
         is_debounced = self.is_debounced
         if self.until_start or is_debounced:
             fields["start"] = True
@@ -114,6 +111,12 @@ class Policy:
                 fields["halt"] = True
         return fields
 
+    def _key(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], packed: bytes, ambient: Ambient, arity: Arity | None
+    ) -> str:
+        key = _key_of_arguments(args, packed, arity) if self.unique is True else self._given_key(args, kwargs)
+        return _digest(orjson.dumps(["scope", *ambient.scopes, key])) if ambient.scopes else key
+
     def _given_key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         key = name_part(self.unique(*args, **kwargs), "unique") if callable(self.unique) else self.unique
         if isinstance(key, bool) or not isinstance(key, str | int) or key == "":
@@ -131,8 +134,10 @@ class Policy:
 def _key_of_arguments(args: Sequence[Any], packed: bytes, arity: Arity | None) -> str:
     """Return the same key for every spelling of a call, if the handler's parameters are known."""
     arguments = b"{" + packed.removeprefix(b",")
+    has_objects = b"{" in packed or b'"typed"' in packed
+    has_optional = arity is not None and arity.may_have_default(args)
     # Required positional arguments without objects are already in canonical form.
-    if b"{" not in packed and b'"typed"' not in packed and not (arity and arity.may_have_default(args)):
+    if not (has_objects or has_optional):
         return _digest(arguments)
     row = orjson.loads(arguments)
     if row.pop("typed", None) and blobs_of_row(b'{"job":""' + packed):

@@ -124,9 +124,7 @@ def survey(value: Any) -> Survey:
             _, contents, fields = _layout(kind)
             if contents is None or next(iter(values)).__class__ is not kind:
                 return Survey()
-            if len(values) > 1:
-                # Cycles would multiply the values of each level.
-                values = dict(zip(map(id, values), values, strict=True)).values()
+            values = _distinct(values)
             try:
                 below += contents(values)
                 if fields and not all(map(set(fields).issubset, map(_FIELDS_SET, values))):
@@ -143,6 +141,11 @@ def survey(value: Any) -> Survey:
             return Survey(has_subclasses, has_unset, zones, members)
         level = below
     return Survey()
+
+
+def _distinct(values: Collection[Any]) -> Collection[Any]:
+    """Leave out repeated objects, because cycles would multiply the values of each level."""
+    return dict(zip(map(id, values), values, strict=True)).values() if len(values) > 1 else values
 
 
 def models_in(value: Any, path: str) -> Iterator[tuple[str, Any, tuple[str, ...]]]:

@@ -21,7 +21,7 @@ _EARLIEST_S, _LATEST_S, _CYCLE_S = -62_000_000_000, 250_000_000_000, 146_097 * 8
 
 
 def zone_named(name: str, column: str) -> tzinfo:
-    """Raises InputRefused."""
+    """Return the zone for Arrow's name or offset. Raises InputRefused."""
     try:
         if name == "UTC":
             return UTC
