@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections import namedtuple
+from collections import defaultdict, namedtuple
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -206,14 +206,6 @@ class Int(int):
     pass
 
 
-class Str(str):
-    pass
-
-
-class Dict(dict):  # type: ignore[type-arg]
-    pass
-
-
 @dataclass
 class Point:
     x: int = 1
@@ -241,8 +233,7 @@ NON_JSON_VALUES: dict[str, object] = {
     "UUID": uuid.UUID(int=1),
     "Enum": Colour.RED,
     "int subclass": Int(1),
-    "str subclass": Str("a"),
-    "dict subclass": Dict(a=1),
+    "defaultdict": defaultdict(list),
     "dataclass": Point(),
     "generator": (n for n in range(3)),
     "object": object(),
