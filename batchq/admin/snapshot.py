@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
-from batchq.admin.checks.inspection import Inspection
+from batchq.admin.checks.inspection import Inspection, Recovery
 from batchq.admin.checks.problems import READ_INTERVAL_S, Step, list_problems, plan
 from batchq.admin.failures import DeadJobs
 from batchq.admin.overview import QueueHealth
@@ -107,6 +107,7 @@ class Poller(threading.Thread):
         self._last_sample: tuple[float, int] | None = None
         self._spent = 0.0
         self._settings = settings or Settings()
+        self._recovery = Recovery(self._settings)
         self._read_outboxes = read_outboxes
         self._broken: dict[str, str] = {}
         self._unavailable: dict[str, QueueUnavailable] = {}
@@ -161,6 +162,9 @@ class Poller(threading.Thread):
             self._masters_at = self._queues_at = 0.0
             self._last_sample = None
             snapshot.problems = []
+            self._findings.clear()
+            self._checks_at = 0.0
+            self._recovery.record_outage()
             if (local := self._local()) is not None:
                 self._set_masters([local], by_socket=True)
         snapshot.revision += 1
@@ -229,6 +233,7 @@ class Poller(threading.Thread):
         inspection = Inspection(self._store, self._settings, snapshot.masters, stats, broken, self._read_outboxes)
         inspection.unavailable = {name: error for name, error in self._unavailable.items() if name in snapshot.queues}
         inspection.unread = snapshot.unread
+        inspection.awaits_pools = self._recovery.is_in_progress
         return inspection
 
     def _run_next_checks(self, inspection: Inspection) -> None:

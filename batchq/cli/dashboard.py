@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import os
 import pkgutil
 import secrets
@@ -63,7 +64,7 @@ def dashboard(
     if auth is None and (allowed_hosts or not is_loopback(host)):
         raise click.UsageError("Access from other machines requires authentication. Add --auth USER:PASSWORD.")
     if auth is None:
-        token = _own_token()
+        token = _token_for(_own_token(), read_only=read_only, redact=redact)
         authenticate, page = token_auth(token), f"?token={token}"
     else:
         authenticate, page = _basic_auth(auth), ""
@@ -88,6 +89,13 @@ def _own_token() -> str:
             file.write(token)
         token = path.read_text().strip() or token
     return token
+
+
+def _token_for(own: str, *, read_only: bool, redact: str | None) -> str:
+    """Give a restricted dashboard a token that does not reveal the one of a dashboard that allows more."""
+    if not read_only and redact is None:
+        return own
+    return hmac.new(own.encode(), f"{read_only} {redact}".encode(), "sha256").hexdigest()[:48]
 
 
 def require_extra() -> None:

@@ -19,6 +19,7 @@ from batchq.core.reporting.masking import MAX_PASSWORD, mask_passwords
 from batchq.core.reporting.run import Run
 from batchq.core.reporting.status import STATUSES, describe_status, is_celery_task, status_of
 from batchq.core.storage.gates import describe_failures
+from batchq.core.storage.overrides import format_rate
 from batchq.core.util.hints import SHORTENED_RUNS
 from batchq.core.util.json import orjson
 from batchq.core.util.text import escape_controls, plural, span, utf8
@@ -180,6 +181,7 @@ def _environment() -> Environment:
         status_of,
         describe_status,
         describe_failures,
+        format_rate,
         is_celery_task,
     ):
         environment.filters[function.__name__] = function

@@ -1,16 +1,20 @@
 """What the tools say during a bad deployment and an outage."""
 
 import os
+import re
 from collections import Counter
 from types import SimpleNamespace
 
 import pytest
 
 from batchq import App
+from batchq.admin.checks import inspection
 from batchq.admin.checks.inspection import Inspection
 from batchq.admin.checks.queues import failing_attempts, parked_jobs
 from batchq.admin.doctor import examine
 from batchq.core.formats.record import with_fields
+from batchq.dashboard import web
+from batchq.errors import StoreUnavailable
 from batchq.features.history.handlers import Writer
 from batchq.job import NewJob, pack_row
 from batchq.master.child import Child
@@ -18,6 +22,7 @@ from batchq.master.report import workers_of
 from batchq.system import scoreboard
 from batchq.system.meters import ENDS
 from tests.support.dashboard import connect
+from tests.support.operations import Q, active, register_worker
 from tests.support.servers import free_port
 
 
@@ -71,6 +76,32 @@ def test_doctor_does_not_deny_a_pool_during_an_outage(tmp_path):
         down, spooled = (one for one in examine(app, lambda: None) if one.kind)
     assert (down.kind, spooled.level) == ("store_down", "warn")
     assert spooled.text.endswith("has 1 job waiting for the store")
+
+
+@pytest.mark.parametrize("outage", ["error", "stall"])
+def test_no_alarm_before_a_pool_could_have_renewed_its_leases(app, jobs, backend, monkeypatch, outage):
+    clock, now_ms = SimpleNamespace(now=100.0), app.store.now_ms
+
+    def read_time():
+        if outage == "error":
+            raise StoreUnavailable("down")
+        clock.now = 114.0
+        return now_ms()
+
+    for module in (web, inspection):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
+    client = connect(app)
+    register_worker(app.store)
+    active(app.store, "a")
+    backend.advance(3_600_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(app.store, "now_ms", read_time)
+        assert 'id="problems"' not in client.get("/").text
+    assert 'id="problems"' not in client.html("/")
+    clock.now += inspection.RECOVERY_S
+    assert re.search("No pool is running .* expired leases", client.text("/"))
+    app.store.publish("m", {"id": "m", "queues": [Q]}, 60_000)
+    assert "A running pool renews or recovers them" in client.text("/")
 
 
 def test_worker_that_only_waits_for_the_store_is_not_busy():

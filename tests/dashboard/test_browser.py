@@ -209,8 +209,33 @@ def test_refused_filter_or_download_and_a_reset_are_reported_in_the_page(app, pa
         page.click("td a.name")
         page.wait_for_url(re.compile(r"/limit\?"))
         page.click("button:text-is('Reset')")
-        page.wait_for_url(f"{base}limits")
         page.locator("#toast", has_text="Reset echo").wait_for()
+        page.get_by_text("it has no override").wait_for()
+
+
+def test_focus_stays_in_the_table_when_a_reset_removes_its_row(app, page):
+    with app.testing(), mounted(app, page):
+        for name in ("die", "echo", "fail"):
+            app.set_limit(name, limit=1)
+        page.goto(f"{page.url}limits")
+        page.focus("tr[data-key='default echo'] button:text-is('Reset')")
+        page.keyboard.press("Enter")
+        wait_for(page, "document.activeElement.closest('tr')?.dataset.key === 'default fail'")
+
+
+def test_enqueue_can_be_submitted_again_after_a_lost_response(app, page):
+    def lose_response(route):
+        route.fetch()
+        route.abort()
+
+    with app.testing(), mounted(app, page):
+        page.goto(f"{page.url}enqueue?job=echo")
+        page.route("**/actions/enqueue", lose_response, times=1)
+        page.click("#enqueue button.primary")
+        page.locator("#toast", has_text="Submitting this form again is safe").wait_for()
+        page.click("#enqueue button.primary")
+        page.locator("#toast", has_text="already enqueued").wait_for()
+        assert len(list(app.jobs())) == 1
 
 
 def go_back(page, address):

@@ -1,6 +1,8 @@
 """Changing limits and quieting pools from the dashboard."""
 
-from batchq import App
+import pytest
+
+from batchq import App, Breaker
 from batchq.core.formats.states import State
 from tests.support.dashboard import HTML, connect
 
@@ -78,3 +80,42 @@ def test_backlog_has_no_button_that_would_change_other_jobs(app, client):
     app.die.enqueue_many([("acme", "news"), ("acme ", "news"), (" acme", "bill")])
     assert client.html("/backlog?by=arg:0").count("actions/cancel") == 2
     assert "actions/cancel" not in client.html("/backlog?by=arg:1&argument=0%3Dacme")
+
+
+def limit_page(client):
+    [row] = client.get("/limits.json").json()["rows"]
+    return f"?queue=default&key={row['params']['key']}"
+
+
+def test_page_of_a_circuit_says_that_it_has_closed(app, jobs, client):
+    app.job(name="call", breaker=Breaker())(lambda: None)
+    app.open_circuit("call", "default", 3600)
+    app.enqueue("call")
+    jobs.run_pending()
+    page = f"/limit{limit_page(client)}"
+    client.press(page, "Close circuit")
+    jobs.run_pending()
+    assert "The circuit is closed" in client.text(page)
+
+
+def test_duration_alone_extends_an_override(app, jobs, client):
+    app.set_limit("echo", rate="5/m", for_s=60)
+    reply = client.submit(f"/actions/set-limit{limit_page(client)}", rate="", limit="", **{"for": "2h"})
+    assert "rate 5/1m for 2h" in reply.json()["message"]
+    assert app.limits("default")[0].override.until_ms == app.store.now_ms() + 7_200_000
+    assert client.submit("/actions/set-limit", name="die", **{"for": "2h"}).status_code == 400
+
+
+def test_temporary_override_does_not_end_a_permanent_one(app, jobs, client):
+    app.set_limit("echo", limit=2)
+    refused = client.submit("/actions/set-limit", name="echo", rate="1/s", **{"for": "1m"})
+    assert (refused.status_code, "permanent override (limit 2)" in refused.text) == (400, True)
+    jobs.advance(120)
+    assert app.limits("default")[0].override.text == "limit 2"
+
+
+@pytest.mark.parametrize("rate", ["1/1s", "7/90s", "3/1500ms", "9/25h"])
+def test_table_shows_a_rate_as_the_form_accepts_it(app, jobs, client, rate):
+    client.submit("/actions/set-limit", name="echo", rate=rate)
+    assert f'"Rate">{rate}</td>' in client.html("/limits")
+    assert f"rate {rate}, until reset" in client.text("/limits")

@@ -1,4 +1,4 @@
-"""The dashboard on a Redis Cluster, and in Chromium behind a TLS proxy with a password."""
+"""The dashboard on a Redis Cluster, across a Sentinel failover, and in Chromium behind a TLS proxy with a password."""
 
 from decimal import Decimal
 
@@ -11,6 +11,8 @@ from tests.support.dashboard import connect
 from tests.support.nginx import nginx, serving
 from tests.support.servers import free_port
 from tests.support.tls_proxy import SERVER_PEM
+from tests.support.topology import Watched
+from tests.support.waiting import until
 
 __all__ = ["browser", "cluster"]
 pytestmark = pytest.mark.process
@@ -32,6 +34,25 @@ def test_pages_and_actions_cover_every_node_of_a_cluster(cluster, prefix):
             assert client.get(f"/{page}").status_code == 200
         assert client.press("/jobs?job=pay", "Purge all matching") == f"Purged {len(queues)} pending jobs."
         assert not list(app.jobs())
+
+
+@pytest.mark.slow
+def test_pages_and_actions_follow_a_sentinel_failover(flavour, prefix):
+    watched = Watched(flavour)
+    try:
+        with App(watched.url, prefix=prefix, fallback=None) as app, connect(app) as client:
+            ref = app.enqueue("send")
+            until(lambda: watched.replica.client.exists(f"{prefix}:{{default}}:rows"), "the replica has the job")
+            assert ref.id in client.text("/jobs")
+            watched.primary.kill()
+            assert client.get("/").status_code == 503
+            watched.detect_failures()
+            watched.until_promoted()
+            until(lambda: client.get("/").is_success, "the dashboard is at the new primary")
+            assert client.press("/jobs", "Purge all") == "Purged 1 pending job."
+            assert not watched.replica.client.exists(f"{prefix}:{{default}}:rows")
+    finally:
+        watched.stop()
 
 
 def test_browser_acts_through_a_tls_proxy_with_a_password(tmp_path, browser):

@@ -56,6 +56,12 @@ def test_run_again_is_refused_if_the_history_has_only_the_arguments(app, calls, 
     assert client.submit("/actions/run-again", queue="default", id=ref.id).status_code == 400
 
 
+@pytest.mark.parametrize("owner", [None, "acme"])
+def test_refusal_for_a_long_argument_names_its_length(app, calls, jobs, client, owner):
+    ref = completed(app, jobs, owner, price=Decimal(25), headers="long " * 1000)
+    assert "arguments were too long to be recorded" in client.text(f"/job?id={ref.id}")
+
+
 def test_a_redact_hook_prevents_a_copy(app, calls, jobs):
     ref = completed(app, jobs, "acme", price=Decimal(25))
     with connect(app, redact=lambda job: job) as client:

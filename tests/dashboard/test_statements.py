@@ -1,19 +1,21 @@
 """An action changes only what it names, and every count and statement is true."""
 
 import re
+from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
-from types import SimpleNamespace
+from typing import TypedDict
 
 from batchq.cli.schedules import _state
-from batchq.dashboard import graph, web
-from batchq.errors import StoreUnavailable
+from batchq.dashboard import graph
 from batchq.features.history import samples
 
 
-def test_an_action_needs_the_full_name_of_a_handler(app, jobs, client):
+def test_a_list_and_its_action_select_the_same_jobs(app, jobs, client):
     for name in ("send", "mail.send", "billing.post"):
         app.job(name=name)(lambda: None).enqueue()
-    assert "needs the handler's full name" in client.press("/jobs?job=post", "Purge all matching")
+    assert re.search("No matching pending jobs .*needs the full name", client.text("/jobs?job=post"))
+    assert [row["job"]["job"] for row in client.get("/jobs.json?job=send").json()["rows"]] == ["send"]
     assert client.press("/jobs?job=send", "Purge all matching") == "Purged 1 pending job."
     assert sorted(job.job for job in app.jobs()) == ["billing.post", "mail.send"]
 
@@ -96,19 +98,47 @@ def test_cancelling_a_job_that_has_started_says_what_was_done(app, jobs, client)
     assert [reply["message"] for reply in replies] == ["Asked 1 active job to stop."]
 
 
-def test_no_alarm_before_a_pool_could_have_reported_again(app, jobs, client, monkeypatch):
-    def refuse():
-        raise StoreUnavailable("down")
+def test_a_batch_that_was_left_open_says_how_to_close_it(app, jobs, client):
+    with suppress(KeyError), app.batch("report") as batch:
+        app.echo.enqueue()
+        raise KeyError
+    jobs.run_pending()
+    assert re.search(
+        f"report open .* callbacks wait .* batchq batch {batch.id} -q default --close", client.text("/batches")
+    )
+    app.get_batch(batch.id).close()
+    assert "report completed" in client.text("/batches")
 
-    clock = SimpleNamespace(now=100.0)
-    monkeypatch.setattr(web, "monotonic", lambda: clock.now)
-    app.echo.enqueue()
-    with monkeypatch.context() as outage:
-        outage.setattr(app.store, "now_ms", refuse)
-        assert client.get("/").status_code == 503
-    assert "No pool" not in client.text("/")
-    clock.now += web.RECOVERY_S
-    assert "No pool is running" in client.text("/")
+
+def test_a_queue_that_nothing_knows_has_no_page(app, jobs, client):
+    missing = client.get("/?queue=nope")
+    assert (missing.status_code, "There is no queue nope" in missing.text, "Pause<" in missing.text) == (
+        404,
+        True,
+        False,
+    )
+    app.store.publish("m", {"id": "m", "queues": ["served"], "workers": [{}]}, 60_000)
+    app.pause("held")
+    assert [client.get(f"/?queue={name}").status_code for name in ("default", "served", "held")] == [200] * 3
+
+
+def test_a_search_for_spaces_asks_for_a_text(client):
+    assert "Nothing to search for" in client.text("/search?search=++")
+
+
+def test_the_field_of_a_record_lists_its_keys(app, client):
+    @dataclass
+    class Address:
+        street: str
+        floor: int = 0
+
+    class Parcel(TypedDict):
+        grams: int
+
+    @app.job(name="ship")
+    def ship(to: Address | None, parcel: Parcel, note: str): ...
+
+    assert re.findall(r"with the keys (\w+(?:, \w+)*)", client.text("/enqueue?job=ship")) == ["street, floor", "grams"]
 
 
 def test_an_inactive_schedule_is_also_shown_as_paused(app, backend, jobs, client):

@@ -47,6 +47,12 @@ def test_token_is_private_and_outlasts_a_restart(tmp_path):
     assert token(file) not in ("", first)
 
 
+def test_token_of_a_read_only_dashboard_does_not_open_a_writable_one(app, tmp_path):
+    with serving(tmp_path, "dashboard") as writable, serving(tmp_path, "dashboard", "--read-only") as read_only:
+        origin, token = writable.partition("?")[0], read_only.partition("?")[2]
+        assert [get(url).status_code for url in (read_only, writable, f"{origin}?{token}")] == [200, 200, 403]
+
+
 @pytest.mark.parametrize("path", ["", "/", "/jobs/"], ids=["direct", "nginx", "nginx with a prefix"])
 def test_browser_signs_in_with_the_printed_address(app, tmp_path, page, path):
     with serving(tmp_path, "dashboard") as address, nginx(tmp_path, bare_proxy(address, path or "/")) as proxy:

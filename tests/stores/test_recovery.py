@@ -108,6 +108,11 @@ def test_outcome_is_logged_and_the_lease_is_deleted(store, events, death, has_st
     assert store.leases(Q).ends == {}
 
 
+def test_job_of_a_killed_worker_is_logged_as_retried(store, caplog):
+    reap(store, Q, "w1", CRASHED, policy(), runs=[call_of(active(store, "a"))])
+    assert [record.batchq["outcome"] for record in caplog.records] == ["retried"]
+
+
 def test_job_whose_own_acknowledgement_arrives_first_is_neither_reported_nor_counted(store, events, monkeypatch):
     claim, seal, meter = active(store, "a"), store.seal, Mock()
 

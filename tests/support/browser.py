@@ -29,10 +29,13 @@ def page(browser):
     page, problems = browser.new_page(), []
     page.set_default_timeout(90_000)
     page.on("pageerror", lambda error: problems.append(str(error)))
-    page.on(
-        "console", lambda message: re.search("Security Policy|404|500", message.text) and problems.append(message.text)
-    )
+
+    def check_console(message):
+        if re.search("Security Policy|404|500", message.text):
+            problems.append(f"{message.text} at {message.location['url']}")
+
+    page.on("console", check_console)
     page.on("request", lambda request: "127.0.0.1:" in request.url or problems.append(request.url))
     yield page
     page.close()
-    assert problems == []
+    assert not problems, "\n".join(["The browser has reported:", *problems])

@@ -18,7 +18,7 @@ class Finding(NamedTuple):
     advice: str = ""
     #: The kind of problem, if the overview, `status` and `top` show it too. Otherwise it is only advice.
     kind: str = ""
-    #: The queue, and the schedule, handler, host or database, that a problem is about.
+    #: The queue, and the schedule, handler, job, import, host or database, that a problem is about.
     queue: str = ""
     subject: str = ""
     #: How long a problem has lasted at least, or 0 if that is unknown.

@@ -16,9 +16,8 @@ from __future__ import annotations
 import re
 from dataclasses import astuple, dataclass
 
-from batchq.core.util.text import span
-
 _RECORD = re.compile(r"(\d{1,15}(?: \d{1,15}){6})(?:\n.+)+")
+_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,13 +60,19 @@ class Override:
         return [f"{kind} {owner}" for kind, applies in kinds.items() if applies]
 
 
+def format_rate(rate: int, period_ms: int) -> str:
+    """Return a rate exactly, in a spelling that can be entered again, such as "100/90s"."""
+    unit = next(unit for unit, size in _UNITS_MS.items() if period_ms % size == 0)
+    return f"{rate}/{period_ms // _UNITS_MS[unit]}{unit}"
+
+
 def describe_limits(limit: int, rate: int, period_ms: int) -> str:
     """Return a text such as "limit 5, rate 100/1s"."""
     parts = []
     if limit:
         parts.append(f"limit {limit}")
     if rate:
-        parts.append(f"rate {rate}/{span(period_ms)}")
+        parts.append(f"rate {format_rate(rate, period_ms)}")
     return ", ".join(parts) or "no limit"
 
 

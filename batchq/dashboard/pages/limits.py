@@ -54,7 +54,7 @@ def _renamed(gate: GateState, name: str) -> GateState:
     return gate._replace(name=name).with_override(gate.override)
 
 
-def require_limiter(context: Context) -> Limiter:
+def find_limiter(context: Context) -> Limiter | None:
     """Find the limiter by its `key`, or by the `id` of a job that waits for it."""
     store, queue = context.store, context.queue
     if job_id := context.params.get("id"):
@@ -64,9 +64,13 @@ def require_limiter(context: Context) -> Limiter:
         key = context.required("key")
         found = [one for one in list_limiters(store, queue) if one.key == key]
         found = [one for one in found if "key" in show_limiter(context, one).params]
-    if not found:
+    return found[0] if found else None
+
+
+def require_limiter(context: Context) -> Limiter:
+    if (limiter := find_limiter(context)) is None:
         raise HTTPException(404, "This limit is no longer in use, or the job no longer waits for it.")
-    return found[0]
+    return limiter
 
 
 def limits(context: Context) -> Values:
@@ -78,7 +82,9 @@ def limits(context: Context) -> Values:
 
 
 def limit(context: Context) -> Values:
-    limiter = require_limiter(context)
+    if (limiter := find_limiter(context)) is None:
+        # The store forgets an idle limiter. With a redact hook, it may instead be hidden.
+        return {"rows": [], "ids": [], "_is_idle": "id" not in context.params and context.redactor.hook is None}
     ids = context.store.monitor().waiting(limiter.queue, limiter.gate.name, PAGE_SIZE)
     shown = show_limiter(context, limiter)
     # An address with the key stays valid after the job has started.

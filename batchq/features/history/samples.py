@@ -94,6 +94,13 @@ def read_samples(store: Store, queue: str, slots: range) -> list[QueueSample]:
     return sorted(samples)
 
 
+def recent_samples(store: Store, queue: str, now_ms: int, within_ms: int) -> list[QueueSample]:
+    """Return the samples of a period that is shorter than an hour, oldest first."""
+    first, last = HOUR.slot(now_ms - within_ms), HOUR.slot(now_ms)
+    slots = range(first, last + 1) if first <= last else HOUR.slots
+    return [one for one in read_samples(store, queue, slots) if 0 <= now_ms - one.at_ms <= within_ms]
+
+
 def record(store: Store, *queues: str) -> dict[str, QueueSample]:
     """Sample queues. A sample replaces any that another master has taken in this step."""
     samples = {}

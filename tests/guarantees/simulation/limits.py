@@ -148,8 +148,10 @@ class Limits(Part):
 
     def override(self, call, name, values, seconds=None):
         world = self.world
-        until_ms, merged = world.now_ms + (seconds or inf) * 1000, values
         earlier = self._overrides.get(name)
+        if earlier and earlier.values and earlier.until_ms == inf:
+            seconds = None  # A temporary change of a permanent override is refused.
+        until_ms, merged = world.now_ms + (seconds or inf) * 1000, values
         if earlier and earlier.values and world.now_ms < earlier.until_ms:
             until_ms, merged = until_ms if seconds else earlier.until_ms, earlier.values | values
         self._widest[name] = max(self._widest.get(name, 0), width(own_options(call) | merged))
