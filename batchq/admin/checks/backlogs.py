@@ -50,7 +50,8 @@ def _growth(inspection: Inspection, queue: str) -> int:
     inspection.commands += 2
     now = QueueSample.of(inspection.stats[queue], inspection.store.now_ms())
     samples = recent_samples(inspection.store, queue, now.at_ms, MAX_SAMPLE_AGE_MS)
-    earlier = [one for one in samples if not one.is_baseline and now.at_ms - one.at_ms >= MIN_SAMPLE_AGE_MS]
+    measured = (one for one in samples if not one.is_baseline)
+    earlier = [one for one in measured if now.at_ms - one.at_ms >= MIN_SAMPLE_AGE_MS]
     return now.pending - earlier[-1].pending if earlier else 0
 
 
@@ -62,7 +63,7 @@ def _are_occupied(pools: Sequence[Report], pending: int) -> bool:
 
 
 def _with_long_jobs(workers: Iterable[Report]) -> list[Report]:
-    return [worker for worker in workers if worker.get("job") and worker.get("running_ms", 0) >= LONG_JOB_MS]
+    return [worker for worker in workers if worker.get("running_ms", 0) >= LONG_JOB_MS]
 
 
 def _describe_job(worker: Report) -> str:
@@ -105,10 +106,9 @@ def _behind_limit(
     """Report the limit for which the most jobs wait."""
     stats, gates = inspection.stats[queue], inspection.store.gates(queue)
     inspection.commands += 2 + len(gates)
-    holding = [gate for gate in gates if gate.phase == CLOSED and gate.waiting]
-    if not holding:
+    gate = max((one for one in gates if one.phase == CLOSED), key=lambda one: one.waiting, default=None)
+    if gate is None or not gate.waiting:
         return
-    gate = max(holding, key=lambda one: one.waiting)
     owner = limiter_owner(gate)
     limit, advice = _describe_limit(queue, gate)
     text = f"the backlog of queue {queue} {'is growing' if is_growing else 'waits'} behind {limit}"
