@@ -64,8 +64,9 @@ def dashboard(
     if auth is None and (allowed_hosts or not is_loopback(host)):
         raise click.UsageError("Access from other machines requires authentication. Add --auth USER:PASSWORD.")
     if auth is None:
-        token = _token_for(_own_token(), read_only=read_only, redact=redact)
-        authenticate, page = token_auth(token), f"?token={token}"
+        own = _own_token()
+        token = _token_for(own, read_only=read_only, redact=redact)
+        authenticate, page = token_auth(token, own), f"?token={token}"
     else:
         authenticate, page = _basic_auth(auth), ""
     hook = None if redact is None else _load_hook(redact)

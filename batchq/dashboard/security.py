@@ -42,13 +42,16 @@ def local_only(request: Any) -> bool:
     return is_direct(peer, getattr(request, "scope", {}).get("http_version", version), request.headers)
 
 
-def token_auth(token: str) -> Callable[[Request], object]:
-    """Return an `auth` callback that admits a request with `?token=`, and that browser from then on."""
+def token_auth(token: str, *stronger: str) -> Callable[[Request], object]:
+    """Return an `auth` callback that admits a request with `?token=`, and that browser from then on.
+
+    It also accepts the `stronger` tokens, which belong to dashboards that allow more.
+    """
     # All ports of a host share their cookies, and another user's dashboard has another token.
     cookie = f"batchq-{digest(token)}"
 
     def is_right(given: str) -> bool:
-        return hmac.compare_digest(given.encode(errors="replace"), token.encode())
+        return any(hmac.compare_digest(given.encode(errors="replace"), one.encode()) for one in (token, *stronger))
 
     def authenticate(request: Request) -> object:
         path = request.scope["path"]

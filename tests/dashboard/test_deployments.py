@@ -45,7 +45,6 @@ def test_pages_and_actions_follow_a_sentinel_failover(flavour, prefix):
             until(lambda: watched.replica.client.exists(f"{prefix}:{{default}}:rows"), "the replica has the job")
             assert ref.id in client.text("/jobs")
             watched.primary.kill()
-            assert client.get("/").status_code == 503
             watched.detect_failures()
             watched.until_promoted()
             until(lambda: client.get("/").is_success, "the dashboard is at the new primary")

@@ -51,6 +51,7 @@ def test_token_of_a_read_only_dashboard_does_not_open_a_writable_one(app, tmp_pa
     with serving(tmp_path, "dashboard") as writable, serving(tmp_path, "dashboard", "--read-only") as read_only:
         origin, token = writable.partition("?")[0], read_only.partition("?")[2]
         assert [get(url).status_code for url in (read_only, writable, f"{origin}?{token}")] == [200, 200, 403]
+        assert get(f"{read_only.partition('?')[0]}?{writable.partition('?')[2]}").status_code == 200
 
 
 @pytest.mark.parametrize("path", ["", "/", "/jobs/"], ids=["direct", "nginx", "nginx with a prefix"])
