@@ -109,6 +109,22 @@ def test_interrupted_import_is_continued_without_repeating_a_completed_row(price
     assert imported.summary.counts.rejected == 1
 
 
+@pytest.mark.parametrize("restart", [False, True])
+def test_interrupted_import_does_not_report_its_part_of_the_file_as_complete(prices, restart):
+    sizes = []
+
+    @prices.app.job
+    def publish(batch):
+        sizes.append(len(prices.target))
+
+    with on("sending", lambda: list(prices.app.jobs()) and interrupt(), once=False), suppress(KeyboardInterrupt):
+        prices.send(numbered(600), on_complete="publish")
+    prices.run()
+    for _ in range(2):
+        prices.night(numbered(600), on_complete="publish", restart=restart)
+    assert sizes == [600, 600]
+
+
 def test_rows_after_a_strict_stop_run_the_next_time(prices):
     with pytest.raises(ImportStopped):
         prices.send("a,1|b,x|c,1", strict=True)
