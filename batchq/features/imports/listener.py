@@ -7,6 +7,10 @@ from batchq.job import Job
 
 #: The most rejected rows, and warnings of one kind, that are reported.
 MAX_REPORTED = 20
+NEW_FEED = (
+    "the state folder has no earlier file with this name, handler, group and metadata, so every row is new and "
+    "nothing is removed"
+)
 
 
 class ImportListener:
@@ -31,6 +35,10 @@ class ImportListener:
 
     def waiting(self, error: Exception, patience_s: float) -> None:
         """Called when the store is unavailable or full, and will be tried again."""
+
+    def starting_feed(self, file: str) -> None:
+        """Called for the first file of a feed, which the caller may take for a later one."""
+        self.say(f"{file}: {NEW_FEED}")
 
     def waiting_for_job(self, file: str, job: Job) -> None:
         """Called when a feed waits for a running job of its last import."""

@@ -1,4 +1,4 @@
-"""A seeded simulation of a feed's promise: once its jobs have ended, the target equals the latest file.
+"""A seeded simulation of a feed's promise in docs/guarantees.md: in the end, the target equals the latest file.
 
 Each night changes the export, and draws outages, interrupted imports, backlogs, cancellations, purges, requeues and
 long pauses. Only a record whose row is rejected, or whose job is dead, may differ. Set BATCHQ__TEST_SEEDS to try
