@@ -2,11 +2,12 @@
 
 from dataclasses import dataclass
 from decimal import Decimal
+from enum import IntEnum
 
 import pytest
 
 from batchq import App, Dead
-from batchq.job import Buried, pack_error
+from batchq.job import Buried, Edit, pack_error
 from tests.support.dashboard import connect
 
 SECRET = "vK7pQ2wZ9x"
@@ -82,3 +83,35 @@ def test_edit_with_older_code_than_the_workers_swaps_no_values(tmp_path, sender)
     assert by_name == {"source": "savings", "target": "rent", "amount": 20}
     # The workers park the old call, as they did before the edit, and can still run the new one.
     assert bool(job.args) == (sender == "old")
+
+
+@pytest.mark.parametrize("has_code", [True, False])
+def test_edit_of_another_field_does_not_give_an_enum_a_new_meaning(app, client, has_code):
+    def register(app, members):
+        @dataclass
+        class Order:
+            email: str
+            plan: IntEnum("Plan", members)
+
+        @app.job(name="bill", validate=True)
+        def bill(order: Order):
+            plans.append(order.plan.name)
+
+        return bill, Order
+
+    plans = []
+    bill, order = register(app, "FREE PRO")
+    with app.testing() as jobs:
+        bill.options(job_id="one").enqueue(order("ann", order.__annotations__["plan"].PRO))
+        app.registry.clear()
+        register(app, "FREE TRIAL PRO")
+        jobs.run_pending()
+        if has_code:
+            assert "now means TRIAL" in client.send_form(PAGE, order='{"email": "bob", "plan": 2}').text
+            assert client.send_form(PAGE, order='{"email": "bob", "plan": 3}').is_success
+        else:
+            for plan in (2, 3):
+                app.store.requeue("default", ["one"], {"one": Edit([{"email": "bob", "plan": plan}], None)})
+                jobs.run_pending()
+        jobs.run_pending()
+    assert plans == ["PRO"]
