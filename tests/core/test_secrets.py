@@ -2,12 +2,14 @@
 
 import json
 from dataclasses import replace
+from hashlib import md5
 from urllib.parse import quote, quote_plus
 
 import pytest
 
 from batchq import App, current_job
 from batchq.core.reporting.masked_jobs import mask_job, names_for_masking, secrets_of
+from batchq.core.reporting.secrets import Secrets
 from tests.support.dependencies import require
 
 SECRET = "vK7pQ2wZ9x"
@@ -57,6 +59,53 @@ def test_ordinary_words_and_ids_stay_visible():
     kwargs = {"passphrase": "correct horse battery", "token": "2", "url": f"https://example.org/{UUID}", "id": UUID}
     text = f"status 502: the battery of {UUID} is not correct at example.org"
     assert secrets_of([], kwargs).remove(text) == text
+
+
+@pytest.mark.parametrize(
+    "kwargs",
+    [
+        {
+            "url": "https://example.org/?keywords=python&author=Tolkien&assignee=octocat&design=default&passengers=adults"
+        },
+        {"headers": {"Cookie": f"theme=default; session={SECRET}; lang=python"}},
+    ],
+)
+def test_search_terms_and_the_words_of_a_cookie_stay_visible(kwargs):
+    text = "/usr/lib/python3: no default for Tolkien, octocat or adults"
+    assert secrets_of([], kwargs).remove(text) == text
+
+
+@pytest.mark.parametrize("name", ["authorization", "authorisation", "oauth", "authorkey", "codesignature", "awssig"])
+def test_parameter_that_resembles_an_ordinary_word_is_still_masked(name):
+    assert secrets_of([f"https://example.org/?{name}=sesame"], {}).remove("sesame") == "***"
+
+
+def test_event_names_its_job_even_if_an_argument_hides_that_name(caplog):
+    app = App("memory:")
+
+    @app.job(max_attempts=1)
+    def fetch(url, token):
+        raise ValueError(f"404 for {url}")
+
+    with app.testing() as jobs:
+        fetch.options(job_id=UUID).enqueue(f"https://example.org/orders/{UUID}", "default")
+        jobs.run_pending()
+    [keys] = [record.batchq for record in caplog.records if record.batchq["event"] == "died"]
+    assert (keys["queue"], keys["job"], keys["error"]) == ("default", UUID, "404 for https://example.org/orders/***")
+
+
+def test_text_is_compared_only_with_the_secrets_that_it_may_have():
+    tokens = [md5(b"%d" % n).hexdigest() for n in range(1000)]
+    secrets = secrets_of([[{"token": token} for token in tokens]], {})
+    text = f"got {tokens[7]}, {tokens[8][:9]}… and …{tokens[9][-9:]}"
+    assert secrets.remove(text) == "got ***, ***… and …***"
+    assert len(secrets._candidates(text)) < 20
+
+
+def test_value_that_is_too_short_for_a_secret_needs_no_search():
+    secrets = Secrets(lambda: pytest.fail("The job was searched."))
+    value = {"status": "sent", "attempts": [1, "ok"]}
+    assert secrets.remove_from(value) is value
 
 
 def test_secret_is_removed_from_keys_but_renames_no_field():

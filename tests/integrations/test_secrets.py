@@ -108,7 +108,7 @@ logging.getLogger().addHandler(Exporter())
 app = App()
 
 @app.job(max_attempts=1)
-async def log_in(form: dict):
+async def log_in(form: dict, url):
     given = form.pop("password")
     logging.info("trying %s", given)
     account = types.SimpleNamespace(key=given)
@@ -133,7 +133,7 @@ SEND_REPEATING = """
 import os
 from tasks import app, log_in, store
 key = os.environ["KEY"]
-log_in.enqueue({"password": key})
+log_in.options(job_id="order" * 4).enqueue({"password": key}, "https://example.org/" + "order" * 4)
 store.enqueue_many([store.bind(api_key=f"{n}{key}") for n in range(2)])
 with open("rows.csv", "w") as file:
     file.write(f"name,token\\nann,7{key}\\nbob,8{key}\\n")
@@ -154,7 +154,8 @@ def test_masked_argument_is_in_no_other_text_of_a_pool(tmp_path):
     for name, text in texts.items():
         assert "vK7pQ2wZ9x" not in text, name
         assert all(part in text for part in ("the login with *** failed", "'api_key': '***'", "'token': '***'")), name
-    assert "cannot report [{'password': '***'}]" in texts["log"]
+    assert "cannot report [{'password': '***'}, " in texts["log"]
     [event] = [one for [one] in program.notes() if "log_in" in str(one.get("contexts", {}).get("batchq"))]
+    assert event["contexts"]["batchq"]["job"] == "order" * 4
     assert [error["type"] for error in event["exception"]["values"]] == ["KeyError", "RuntimeError"]
     assert event["exception"]["values"][-1]["stacktrace"]["frames"][-1]["function"] == "log_in"

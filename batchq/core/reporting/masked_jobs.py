@@ -37,8 +37,15 @@ if TYPE_CHECKING:
     from batchq.core.handlers.registry import Registry
 
 
-#: The parts of a masked value that are credentials by themselves: what follows "Bearer", a cookie, and a key's line.
-_CREDENTIAL = re.compile(r"""^\w+ +(\S+)$|="?([^\s;,&"]+)|^(\S{20,})\r?$""", re.MULTILINE)
+#: The parts of a masked value that are credentials by themselves.
+_CREDENTIAL = re.compile(
+    r"""
+    ^\w+\ +(\S+)$                            # What follows "Bearer".
+    | =(?![a-z]{1,12}(?:;|$))"?([^\s;,&"]+)  # A cookie, unless it is a word, as in theme=default.
+    | ^(\S{20,})\r?$                         # A line of a key.
+    """,
+    re.MULTILINE | re.VERBOSE,
+)
 _URL_PART = re.compile(r"""[^\s;,="'<>/?&#:@]+""")
 _PACK = f'{PACK_SUFFIX}"'.encode()
 
@@ -92,7 +99,9 @@ def _hidden_in_call(args: Sequence[Any], kwargs: Mapping[str, Any], names: str) 
             # A whole query is recognized even if its secret is short.
             queries = QUERY.findall(" ".join(AFTER_SCHEME.findall(text)[:1]))
             hidden |= {query: mask_query(query) for query in queries if mask_query(query) != query}
-        hidden |= {one: MASK for part in parts if len(part) >= MIN_SECRET for one in spellings(part)}
+        for part in parts:
+            if len(part) >= MIN_SECRET:
+                hidden |= dict.fromkeys(spellings(part), MASK)
     return hidden
 
 
@@ -117,7 +126,9 @@ def _differences(value: Any, shown: Any) -> Iterator[tuple[str, str]]:
 
 def mask_response(text: str, url: str, headers: Mapping[str, object]) -> str:
     """Mask the credentials of a request in the start of its response. Error pages often repeat the path."""
-    if text and (may_be_secret(url) or any(is_secret_header(str(name)) for name in headers)):
+    if not text:
+        return text
+    if may_be_secret(url) or any(is_secret_header(str(name)) for name in headers):
         # The text may have been cut in the middle of a credential.
         text = secrets_of([url], {"headers": dict(headers)}).remove(f"{text}…").removesuffix("…")
     return mask_text(text)

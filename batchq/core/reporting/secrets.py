@@ -15,7 +15,7 @@ from batchq.core.util.text import utf8
 MIN_SECRET = 6
 #: Excerpts, validators and error trackers put this where they have cut a text.
 _CUT = re.compile(r"(…|\.\.\.)")
-#: A text of this length may have been cut without a mark, as the start of a response is.
+#: A text of this length may have been cut without a mark, as the start of a response in a delivery's result is.
 _MIN_UNMARKED_CUT = 100
 #: What is left of a secret beside a cut is removed if it has this many characters.
 _MIN_REST = 4
@@ -28,43 +28,45 @@ class Secrets:
 
     def __init__(self, find: Callable[[], Mapping[str, str]] = dict) -> None:
         self._find = find
-        self._found: dict[str, str] | None = None
+        self._by_end: dict[str, dict[str, str]] | None = None
         self._cleaned: dict[str, str] = {}
 
     @classmethod
     def of_all(cls, rows: Sequence[bytes], of_one: Callable[[bytes], Secrets]) -> Secrets:
         return cls(lambda: {secret: shown for row in rows for secret, shown in of_one(row)._find().items()})
 
-    @property
-    def _shown(self) -> dict[str, str]:
-        """The longest comes first, because it may contain another. `cached_property` would hold a lock at a fork."""
-        if self._found is None:
-            found = self._find()
-            self._found = {secret: found[secret] for secret in sorted(found, key=len, reverse=True)} if found else {}
-        return self._found
-
     def __bool__(self) -> bool:
-        return bool(self._shown)
+        # `cached_property` would hold a lock at a fork.
+        if self._by_end is None:
+            self._by_end = _by_end(self._find())
+        return bool(self._by_end)
 
     def remove(self, text: str) -> str:
         """Return the text without the secrets, and without what a cut has left of one."""
-        if not self._shown or len(text) < _MIN_REST:
+        if len(text) <= _MIN_REST or not self:
             return text
         if (cleaned := self._cleaned.get(text)) is None:
             if len(self._cleaned) >= _CACHED_TEXTS:
                 self._cleaned.clear()
-            cleaned = self._cleaned[text] = _replace(text, self._shown)
+            cleaned = self._cleaned[text] = _replace(text, self._candidates(text))
         return cleaned
 
     def remove_from(self, value: Any) -> Any:
-        """Return a JSON value without the secrets. It is copied only if it has one. Other objects in it are kept."""
-        texts = list(_texts(value, set()))
-        if not texts or not self._shown:
-            return value
-        # This keeps a value with many strings and many secrets from taking quadratic time.
-        whole, has_cut = "\n".join(texts), any(map(_may_be_cut, texts))
-        present = {one: shown for one, shown in self._shown.items() if _may_be_in(whole, one, has_cut=has_cut)}
-        return _copy(value, present, ()) if present else value
+        """Return a JSON value without the secrets. It is copied only if it may have one. Other objects are kept."""
+        texts = "\n".join(_texts(value, set()))
+        if texts and self and (shown := self._candidates(texts)):
+            return _copy(value, shown, ())
+        return value
+
+    def _candidates(self, text: str) -> dict[str, str]:
+        """Return the secrets whose start or end is in a text. The longest is first, because it may contain another."""
+        by_end = self._by_end or {}
+        ends: Iterable[str] = by_end
+        if len(by_end) > len(text):
+            # A batch call has the secrets of all its jobs, and may log a line for each job.
+            ends = by_end.keys() & {text[n : n + _MIN_REST] for n in range(len(text))}
+        found = {secret: shown for end in ends if end in text for secret, shown in by_end[end].items()}
+        return {secret: found[secret] for secret in sorted(found, key=len, reverse=True)}
 
 
 NO_SECRETS = Secrets()
@@ -81,22 +83,20 @@ def spellings(secret: str) -> set[str]:
     return {secret, *in_python, *in_json, quote(text), quote(text, safe=""), quote_plus(text)}
 
 
-def _may_be_cut(text: str) -> bool:
-    return len(text) >= _MIN_UNMARKED_CUT or "…" in text or "..." in text
-
-
-def _may_be_in(text: str, secret: str, *, has_cut: bool) -> bool:
-    if has_cut:
-        return secret[:_MIN_REST] in text or secret[-_MIN_REST:] in text
-    return secret in text
+def _by_end(found: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Group secrets by their first characters, and also by their last."""
+    groups: dict[str, dict[str, str]] = {}
+    for secret, shown in found.items():
+        for end in secret[:_MIN_REST], secret[-_MIN_REST:]:
+            groups.setdefault(end, {})[secret] = shown
+    return groups
 
 
 def _replace(text: str, shown: Mapping[str, str]) -> str:
     for secret, replacement in shown.items():
         text = text.replace(secret, replacement)
-    if not _may_be_cut(text):
+    if not (starts := [secret for secret, replacement in shown.items() if replacement == MASK]):
         return text
-    starts = [secret for secret, replacement in shown.items() if replacement == MASK]
     if len(text) >= _MIN_UNMARKED_CUT:
         text = _without_start_of(starts, text)
     parts = _CUT.split(text)
@@ -118,11 +118,12 @@ def _without_start_of(secrets: Iterable[str], text: str) -> str:
 
 
 def _texts(value: Any, seen: set[int]) -> Iterator[str]:
-    if isinstance(value, str):
+    """Yield the strings that `_copy` may change. Without any, the job need not be searched for secrets."""
+    if isinstance(value, str) and len(value) > _MIN_REST:
         yield value
     elif isinstance(value, dict | list | tuple) and id(value) not in seen:
         seen.add(id(value))
-        for item in (*value, *value.values()) if isinstance(value, dict) else value:
+        for item in (*filter(_may_be_secret_key, value), *value.values()) if isinstance(value, dict) else value:
             yield from _texts(item, seen)
 
 
@@ -141,5 +142,9 @@ def _copy(value: Any, shown: Mapping[str, str], parents: tuple[int, ...]) -> Any
 
 
 def _shown_key(key: Any, shown: Mapping[str, str]) -> Any:
+    return MASK if key in shown and _may_be_secret_key(key) else key
+
+
+def _may_be_secret_key(key: object) -> bool:
     # A password such as "password" must not rename a field.
-    return MASK if key in shown and not key.isalpha() else key
+    return isinstance(key, str) and not key.isalpha()
