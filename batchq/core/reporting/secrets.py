@@ -65,7 +65,10 @@ class Secrets:
         if len(by_end) > len(text):
             # A batch call has the secrets of all its jobs, and may log a line for each job.
             ends = by_end.keys() & {text[n : n + _MIN_REST] for n in range(len(text))}
-        found = {secret: shown for end in ends if end in text for secret, shown in by_end[end].items()}
+        found: dict[str, str] = {}
+        for end in ends:
+            if end in text:
+                found |= by_end[end]
         return {secret: found[secret] for secret in sorted(found, key=len, reverse=True)}
 
 
