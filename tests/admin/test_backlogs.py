@@ -146,3 +146,51 @@ def test_only_the_latest_import_of_each_name_is_reported(app, jobs, backend, tmp
     load("stock", "2,a\n")
     assert [(one.kind, one.subject) for one in problems(app)] == [("failed_import", prices)]
     assert f'href="./imports?id={prices}"' in connect(app).html("/")
+
+
+def test_backlog_behind_many_keys_names_their_handler_and_does_not_delay_the_checks_of_top(app, jobs, backend):
+    serve(app, IDLE)
+    app.limited.enqueue_many([(f"user{number}",) for number in range(200)] * 2)
+    app.job(name="report", rate="1/h")(lambda: None).enqueue_many([()] * 4)
+    jobs.run_pending()
+    backend.advance(10_000)
+    inspection = Inspection.read(app.store, app.settings)
+    [problem] = backlogs.backlog_causes(inspection, "default")
+    assert (problem.subject, inspection.commands < 50) == ("limited", True)
+
+
+def test_backlog_behind_an_open_circuit_is_not_blamed_on_another_limit(app, jobs, backend):
+    serve(app, IDLE)
+    app.open_circuit("limited:down", "default", 3600)
+    app.limited.enqueue_many([("down",)] * 30)
+    jobs.run_pending()
+    backend.advance(10_000)
+    app.job(name="call", rate="1/h")(lambda: None).enqueue_many([()] * 2)
+    jobs.run_pending()
+    assert kinds(app) == ["open_circuits"]
+
+
+@pytest.mark.filterwarnings("ignore:.*failed rows")
+def test_import_is_no_longer_reported_once_its_dead_rows_are_purged(app, jobs, backend, tmp_path):
+    @app.job(name="save", max_attempts=1)
+    def save(qty, note):
+        assert note != "bad"
+
+    (tmp_path / "rows.csv").write_text("qty,note\n" + "1,good\n" * 20 + "1,bad\n")
+    app.die.enqueue("earlier")
+    app.import_file(tmp_path / "rows.csv", save)
+    jobs.run_pending()
+    backend.advance(1000)
+    app.die.enqueue("later")
+    jobs.run_pending()
+    assert kinds(app) == ["failed_import"]
+    assert app.purge(state="dead", job="save") == 1
+    assert kinds(app) == []
+
+
+def test_burst_of_jobs_is_not_a_growing_backlog(app, jobs):
+    serve(app, IDLE)
+    samples.record(app.store, "default")
+    app.job(name="call", rate="1/s")(lambda: None).enqueue_many([()] * 30)
+    jobs.run_for(8)
+    assert kinds(app) == []

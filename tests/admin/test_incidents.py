@@ -12,6 +12,8 @@ from batchq.admin.checks import inspection
 from batchq.admin.checks.inspection import Inspection
 from batchq.admin.checks.queues import failing_attempts, parked_jobs
 from batchq.admin.doctor import examine
+from batchq.admin.snapshot import Poller
+from batchq.cli.status import _Reader
 from batchq.core.formats.record import with_fields
 from batchq.dashboard import web
 from batchq.errors import StoreUnavailable
@@ -102,6 +104,28 @@ def test_no_alarm_before_a_pool_could_have_renewed_its_leases(app, jobs, backend
     assert re.search("No pool is running .* expired leases", client.text("/"))
     app.store.publish("m", {"id": "m", "queues": [Q]}, 60_000)
     assert "A running pool renews or recovers them" in client.text("/")
+
+
+def test_top_and_watch_raise_no_alarm_just_after_an_outage(app, jobs, backend, monkeypatch):
+    def fail():
+        raise StoreUnavailable("down")
+
+    def read():
+        for _ in range(3):
+            poller.poll()
+        return [{one.kind for one in problems} for problems in (poller.snapshot.problems, reader.read().problems)]
+
+    poller, reader = Poller(app.store, "memory:", 1, lambda: None), _Reader(app, None)
+    register_worker(app.store)
+    active(app.store, "a")
+    backend.advance(3_600_000)
+    monkeypatch.setattr(inspection, "monotonic", lambda: 100.0)
+    assert ["expired_leases" in kinds for kinds in read()] == [True, True]
+    with monkeypatch.context() as patch:
+        patch.setattr(app.store, "info", fail)
+        patch.setattr(app.store, "stats", lambda queue: fail())
+        assert read() == [set(), {"store_down"}]
+    assert read() == [set(), set()]
 
 
 def test_worker_that_only_waits_for_the_store_is_not_busy():

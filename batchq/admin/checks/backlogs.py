@@ -7,6 +7,7 @@ a halted sequence and parked jobs.
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -26,6 +27,8 @@ MIN_WAIT_MS, MIN_SHRINKING_WAIT_MS = 5000, 60_000
 LONG_JOB_MS = 5000
 #: A backlog is compared with the newest sample that has an age in this range.
 MIN_SAMPLE_AGE_MS, MAX_SAMPLE_AGE_MS = 5000, 60_000
+#: The limit behind a backlog is found from this many of its jobs, of which the second number must wait for a limit.
+SAMPLED_JOBS, MIN_LIMITED_JOBS = 20, 2
 
 Report = dict[str, Any]
 
@@ -38,6 +41,10 @@ def backlog_causes(inspection: Inspection, queue: str) -> Iterator[Finding]:
     if not pools:
         return
     growth = _growth(inspection, queue)
+    if growth is None:
+        if not _with_long_jobs(workers_of(pools)):
+            return
+        growth = 0
     min_wait_ms = MIN_SHRINKING_WAIT_MS if growth < 0 else MIN_WAIT_MS
     if stats.oldest_pending_age_ms >= min_wait_ms and _are_occupied(pools, stats.counts["pending"]):
         yield from _behind_workers(inspection, queue, pools, is_growing=growth > 0)
@@ -45,14 +52,19 @@ def backlog_causes(inspection: Inspection, queue: str) -> Iterator[Finding]:
         yield from _behind_limit(inspection, queue, pools, is_growing=growth > 0)
 
 
-def _growth(inspection: Inspection, queue: str) -> int:
-    """Return how many more jobs wait for a worker or a limit than a few seconds ago, or 0 if that is unknown."""
+def _growth(inspection: Inspection, queue: str) -> int | None:
+    """Return how many more jobs wait for a worker or a limit than a few seconds ago, or 0 if there is no sample.
+
+    Return None if none waited then, because a single burst, such as an import, would look like growth.
+    """
     inspection.commands += 2
     now = QueueSample.of(inspection.stats[queue], inspection.store.now_ms())
     samples = recent_samples(inspection.store, queue, now.at_ms, MAX_SAMPLE_AGE_MS)
     measured = (one for one in samples if not one.is_baseline)
     earlier = [one for one in measured if now.at_ms - one.at_ms >= MIN_SAMPLE_AGE_MS]
-    return now.pending - earlier[-1].pending if earlier else 0
+    if not earlier:
+        return 0
+    return now.pending - earlier[-1].pending if earlier[-1].pending else None
 
 
 def _are_occupied(pools: Sequence[Report], pending: int) -> bool:
@@ -100,14 +112,25 @@ def _behind_workers(
     yield Finding("warn", "queues", text, advice, kind, queue, age_ms=age_ms)
 
 
+def _main_limit(inspection: Inspection, queue: str) -> GateState | None:
+    """Return the limit for which the most jobs wait, counting its keys together. Open circuits have their own check."""
+    store, waiting = inspection.store, inspection.stats[queue].limited
+    ranks = [int(waiting * (step + 0.5) / SAMPLED_JOBS) for step in range(SAMPLED_JOBS)]
+    names = store.monitor().limiters_at(queue, ranks)
+    gates = {one.name: one for one in store.gates(queue, names=set(names)) if one.phase == CLOSED}
+    inspection.commands += 4 + SAMPLED_JOBS + len(gates)
+    sample = [gates[name] for name in names if name in gates]
+    if len(sample) < MIN_LIMITED_JOBS:
+        return None
+    owners = Counter(map(limiter_owner, sample))
+    return max(sample, key=lambda one: (owners[limiter_owner(one)], one.waiting))
+
+
 def _behind_limit(
     inspection: Inspection, queue: str, pools: Sequence[Report], *, is_growing: bool
 ) -> Iterator[Finding]:
-    """Report the limit for which the most jobs wait."""
-    stats, gates = inspection.stats[queue], inspection.store.gates(queue)
-    inspection.commands += 2 + len(gates)
-    gate = max((one for one in gates if one.phase == CLOSED), key=lambda one: one.waiting, default=None)
-    if gate is None or not gate.waiting:
+    stats, gate = inspection.stats[queue], _main_limit(inspection, queue)
+    if gate is None:
         return
     owner = limiter_owner(gate)
     limit, advice = _describe_limit(queue, gate)

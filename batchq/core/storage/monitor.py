@@ -60,6 +60,9 @@ class Monitor(Protocol):
     def limiters_of(self, queue: str, ids: Sequence[str]) -> dict[str, str]:
         """Map those of the jobs that wait for a limiter or circuit breaker to its name."""
 
+    def limiters_at(self, queue: str, ranks: Sequence[int]) -> list[str]:
+        """Sort the jobs that wait for a limiter by its name, and return the name at each of these ranks that exists."""
+
     def overridden(self, queue: str) -> list[str]:
         """Return the sorted names of the limiters that have an override. Unlike `Store.gates`, this reads no others."""
 

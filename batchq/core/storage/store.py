@@ -12,7 +12,7 @@ A store that resends a call after a lost reply applies it once; see tests/contra
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
 
@@ -676,8 +676,11 @@ class Admin(ABC):
         """Return unfinished batches, then the most recently ended. One that ends meanwhile may be missed."""
 
     @abstractmethod
-    def gates(self, queue: str, *, closed: bool = True) -> list[GateState]:
-        """Return the limiters that are in use or overridden, by name. Without `closed`, skip closed circuits."""
+    def gates(self, queue: str, *, closed: bool = True, names: Collection[str] | None = None) -> list[GateState]:
+        """Return the limiters that are in use or overridden, by name. Without `closed`, skip closed circuits.
+
+        With `names`, return only those. Redis needs a command for each limiter that is returned.
+        """
 
     @abstractmethod
     def leases(self, queue: str) -> Leases:
