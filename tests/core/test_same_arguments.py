@@ -2,6 +2,7 @@
 
 from collections import Counter, OrderedDict, defaultdict
 from enum import Enum, IntEnum
+from functools import wraps
 
 import pytest
 
@@ -27,6 +28,47 @@ def test_every_spelling_of_a_call_has_one_key(app, options):
     deep = {key(7, False, 1), key(7, depth=1), key(depth=1, user_id=7)}
     others = {key(8), key(7, True), key(7, 0), key(7, source="api")}
     assert (len(plain), len(deep), len(plain | deep | others)) == (1, 1, 6)
+
+
+def test_keywords_of_a_decorated_handler_count_as_positions(app):
+    def with_session(function):
+        return wraps(function)(lambda *args, **kwargs: function("session", *args, **kwargs))
+
+    def traced(function):
+        return wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+
+    @app.job(unique=True)
+    @traced
+    def sync(user_id): ...
+
+    @app.job(unique=True)
+    @with_session
+    def page(session, limit=10, offset=0): ...
+
+    assert sync.enqueue(7).get().unique == sync.enqueue(user_id=7).get().unique
+    assert page.enqueue(5).get().unique != page.enqueue(5, 10).get().unique
+
+
+def test_default_that_is_an_enum_member_has_the_key_of_the_call_without_it(app):
+    mode = Enum("Mode", {"FAST": "fast", "FULL": "full"})
+
+    @app.job(unique=True)
+    def sync(how: mode = mode.FAST): ...
+
+    assert [sync.enqueue(*args).created for args in ((), (mode.FAST,), (mode.FULL,))] == [True, False, True]
+
+
+def test_enums_with_one_name_do_not_park_their_job(app):
+    order, payment, got = IntEnum("Status", "OPEN"), IntEnum("Status", "PAID"), []
+
+    @app.job
+    def notify(state: order, states: tuple[order, payment], state_of_payment: payment):
+        got.append([one.name for one in (state, *states, state_of_payment)])
+
+    with app.testing() as jobs:
+        notify.enqueue(state=order.OPEN, states=(order.OPEN, payment.PAID), state_of_payment=payment.PAID)
+        jobs.run_pending()
+    assert got == [["OPEN", "OPEN", "PAID", "PAID"]]
 
 
 def deploy(plan, got):

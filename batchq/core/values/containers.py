@@ -178,21 +178,24 @@ def zones_in(value: Any, path: str, found: Survey | None = None) -> dict[str, st
     return {path: name} if name else {}
 
 
-def numbered_members(value: Any, found: Survey | None = None) -> dict[str, Enum]:
-    """Return the enum members whose value is an integer, by their class and value."""
+def numbered_members(value: Any, found: Survey | None = None) -> dict[tuple[str, str], Enum]:
+    """Return the enum members whose value is an integer, by their class and value, and their name.
+
+    Several classes can have one name, such as the `Status` of two models.
+    """
     members = (found or survey(value)).members
     if members is None:
         members = [one for _, one in leaves(value, "") if isinstance(one, Enum)]
-    return {f"{type(one).__name__}.{one.value}": one for one in members if type(one.value) is int}
+    return {(f"{type(one).__name__}.{one.value}", str(one.name)): one for one in members if type(one.value) is int}
 
 
-def check_members(value: Any, path: str, names: Mapping[str, str]) -> None:
+def check_members(value: Any, path: str, names: Mapping[str, list[str]]) -> None:
     """Raise ValueError if a decoded value has another member than was sent, as after a change to `auto()` values."""
-    for key, member in numbered_members(value).items():
-        sent = names.get(key, str(member.name))
-        if sent != str(member.name) and type(member).__members__.get(sent) is not member:
+    for (key, name), member in numbered_members(value).items():
+        sent = names.get(key, [name])
+        if name not in sent and all(type(member).__members__.get(one) is not member for one in sent):
             raise ValueError(
-                f"{path} was sent as {type(member).__name__}.{sent:.60}, but its number now means {member.name}. Keep "
+                f"{path} was sent as {type(member).__name__}.{sent[0]:.60}, but its number now means {name}. Keep "
                 "the numbers of an enum, and the old name as an alias, until the waiting jobs have run."
             )
 

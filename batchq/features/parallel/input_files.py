@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 #: Code has its own digests, and the others are not data.
 _IGNORED_FOLDERS = (f"{sys.prefix}/lib", f"{sys.base_prefix}/lib", "/proc/", "/sys/")
 _IGNORED_SUFFIXES = (".py", ".pyc")
+_EVENTS = frozenset(("open", "os.rename", "os.remove", "sqlite3.connect", "os.listdir", "os.scandir"))
 #: The number of an item's values that may name a file.
 MAX_VALUES = 1000
 #: A larger file is compared by its size and time.
@@ -68,6 +69,8 @@ _opened: dict[str, Status | None] = {}
 _updatable: set[str] = set()
 #: The folders that it has listed, with their stamps at the first listing.
 _listed: dict[str, Stamp | None] = {}
+#: The paths that it has deleted or moved away.
+_removed: list[Any] = []
 _is_recording = False
 
 
@@ -111,6 +114,7 @@ def call_and_stamp(call: Callable[[], Any], arguments: tuple[Any, ...]) -> tuple
     _opened.clear()
     _updatable.clear()
     _listed.clear()
+    _removed.clear()
     _is_recording = True
     try:
         result = call()
@@ -132,7 +136,8 @@ def call_and_stamp(call: Callable[[], Any], arguments: tuple[Any, ...]) -> tuple
 
 def _with_folders(stamps: Stamps, texts: list[str]) -> Stamps:
     """Add the listed folders. An item that names one also names everything in it."""
-    written = {os.path.dirname(os.path.abspath(path)) for path, stamp in stamps.items() if stamp is None}
+    changed = [*map(os.fsdecode, _removed), *(path for path, stamp in stamps.items() if stamp is None)]
+    written = {os.path.dirname(os.path.abspath(path)) for path in changed}
     for folder, stamp in _listed.items():
         if (version := _listing(folder) if os.path.abspath(folder) in written else stamp) is not None:
             stamps[folder] = version
@@ -160,11 +165,15 @@ def _listen() -> None:
     """Python cannot remove the hook, and calls it for frequent events, such as each `id` of a `deepcopy`."""
 
     def hook(event: str, details: tuple[Any, ...]) -> None:
-        if event in {"open", "os.rename", "sqlite3.connect"} and _is_recording:
+        if not _is_recording or event not in _EVENTS:
+            return
+        if event in {"os.remove", "os.rename"}:
+            _removed.append(details[0])
+        if event in {"open", "os.rename", "sqlite3.connect"}:
             # A database changes with the calls' own writes, so it counts as an output.
             file = details[1] if event == "os.rename" else details[0]
             _record(file, details[2] if event == "open" else os.O_WRONLY)
-        elif event in {"os.listdir", "os.scandir"} and _is_recording:
+        elif event in {"os.listdir", "os.scandir"}:
             _record_listing(details[0] or ".", sys._getframe(1).f_globals.get("__name__", ""))
 
     sys.addaudithook(hook)

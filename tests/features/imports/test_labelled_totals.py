@@ -29,11 +29,18 @@ def imported(tmp_path, text, *, typed=True):
         ROWS + "Total: Account,,EUR,200,65.92\n",
         ROWS + "Total,--,--,200,0.20\n",
         "Total,,,275,74.50\n" + ROWS,
+        ROWS + "TOTAL:,,,200,0.20\n",
+        ROWS + "Total ,,,200,0.20\n",
+        ROWS + ",Total,,200,0.20\n",
     ],
-    ids=["rounded", "average", "first"],
+    ids=["rounded", "average", "first", "capitals", "space", "second column"],
 )
 def test_total_that_lacks_the_text_of_the_other_rows(tmp_path, text, typed):
     assert imported(tmp_path, WIDE + text, typed=typed) == (1, ["a", "b"])
+
+
+def test_note_that_a_spreadsheet_has_padded_hides_no_total(tmp_path):
+    assert imported(tmp_path, WIDE + ROWS + "Total,,,200,0.20\nExported on Monday,,,,\n") == (2, ["a", "b"])
 
 
 @pytest.mark.parametrize("text", ["a,61.67\nb,4.26\nTotal,65.92\n", "Total,65.94\na,61.67\nb,4.26\n"])

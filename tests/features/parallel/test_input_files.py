@@ -121,6 +121,20 @@ def test_item_is_computed_again_after_any_change_in_the_folder_that_it_names():
         assert computed(total, items) == ["north"]
 
 
+@pytest.mark.parametrize("finish", [Path.unlink, lambda path: path.rename("finished")], ids=["deletes", "moves"])
+def test_call_that_empties_its_folder_keeps_its_result(finish):
+    def load(folder):
+        for path in Path(folder).glob("*"):
+            finish(path)
+
+    os.mkdir("north")
+    Path("north/1.txt").touch()
+    computed(load, ["north"])
+    assert computed(load, ["north"]) == []
+    Path("north/2.txt").touch()
+    assert computed(load, ["north"]) == ["north"]
+
+
 def test_listed_folder_is_part_of_the_function_unless_calls_write_to_it(monkeypatch):
     def convert(number):
         import late  # noqa: F401

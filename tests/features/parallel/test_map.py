@@ -468,6 +468,24 @@ for name, numbers in (("a", [0, 1]), ("b", [0, 0])):
     assert "fork_unsafe" not in done.stderr
 
 
+def test_function_may_seed_an_objects_generator_for_each_item(script):
+    source = """
+import random
+held = [random.Random(0)]
+def draw(name, number, draws_first):
+    meet(name)
+    if draws_first:
+        held[0].random()
+    held[0].seed(number)
+    return held[0].random() == random.Random(number).random()
+for name, first in (("a", False), ("b", True)):
+    results = batchq.map(draw, [name] * 2, [1, 2], [first] * 2, processes=2, return_exceptions=True)
+    print(*sorted(str(one)[:7] for one in results), vars(held[0]))
+"""
+    lines = script(MEET + source).stdout.splitlines()
+    assert lines == ["True True {'gauss_next': None}", "Several True {'gauss_next': None}"]
+
+
 @both_kinds
 def test_items_may_hold_one_generator_but_not_draw_from_it(script):
     require("numpy")

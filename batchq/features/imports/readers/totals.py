@@ -25,7 +25,7 @@ _ANY_WORD = "|".join(_WORDS)
 
 
 def _forms(word: str) -> tuple[str, ...]:
-    return word, word.title(), word.upper(), f"{word}:", f"{word.title()}:"
+    return tuple(form + end for form in (word, word.title(), word.upper()) for end in ("", ":", " "))
 
 
 #: The cells that consist of one of the words.
@@ -90,17 +90,19 @@ class Sums:
 
 
 class Labels:
-    """Finds the totals that their first cell labels, although they do not add up exactly or come first.
+    """Finds the totals that their first filled cell labels, although they do not add up exactly or come first.
 
     Such a row lacks a text that all other rows of the sample have, or its numbers are nearly the sums.
     """
 
     def __init__(self, sample: Sequence[Sequence[str]], width: int, sums: Sums | None) -> None:
-        self._others = [row for row in sample if len(row) == width and any(row) and not is_label(row[0])]
+        # A row with one filled cell is a note or a heading, which a spreadsheet has padded.
+        rows = [row for row in sample if len(row) == width and sum(map(bool, row)) > 1]
+        self._others = [row for row in rows if not is_label(_first_filled(row))]
         self._sums = sums
 
     def is_total(self, cells: Sequence[str]) -> bool:
-        if not self._others or not is_label(cells[0]):
+        if not self._others or not is_label(_first_filled(cells)):
             return False
         if any(_is_empty(cells[place]) for place in self._text_places if place < len(cells)):
             return True
@@ -136,7 +138,11 @@ def _is_sum(number: float, total: float, roundings: int = 1) -> bool:
 
 
 def _has_word(cells: Sequence[str]) -> bool:
-    return TOTAL_WORD.search(next(filter(None, cells), "")) is not None
+    return TOTAL_WORD.search(_first_filled(cells)) is not None
+
+
+def _first_filled(cells: Sequence[str]) -> str:
+    return next(filter(None, cells), "")
 
 
 def _number(text: str, column: Numbers) -> float:

@@ -247,7 +247,7 @@ def test_file_without_a_header_is_refused(read, text):
         ("patient,dx101,dx102\n1,A001,B002\n2,A003,B004\n", "may be a row of data"),
         ("id,2026-01-01,2026-02-01\n1,2026-01-03,2026-02-04\n2,2026-01-05,2026-02-07\n", "may be a row of data"),
         ("Ann,open\nBo,sent\nCy,open\n", "may be a row of data"),
-        ("day,item\nMonday,Tea\n,Summe\n", "may hold totals"),
+        ("day,item\nMonday,Tea\nFriday,Summe\n", "may hold totals"),
         ("status,cost\nPaused,4\nTotal: Account,4\n", "'Total: Account' and may hold totals"),
         pytest.param("status,cost\n" + "Paused,4\n" * 2000 + "SUMME: Konto,4\n", "may hold totals", id="late total"),
         ("id   name\n1    Ann\n", "delimiter"),
