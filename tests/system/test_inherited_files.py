@@ -124,6 +124,9 @@ def test_heap_is_searched_only_if_a_file_is_open_for_writing(script):
 
     searches = []
     sys.addaudithook(lambda event, args: event == "gc.get_objects" and searches.append(event))
+    # Only the search for files is counted.
+    from batchq.system import inherited_generators
+    inherited_generators.instances_of = lambda *classes: []
     for mode in ("r", "a"):
         with open("script.py", mode):
             list(batchq.map(abs, [1], processes=1))

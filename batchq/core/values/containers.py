@@ -191,13 +191,21 @@ def numbered_members(value: Any, found: Survey | None = None) -> dict[tuple[str,
 
 def check_members(value: Any, path: str, names: Mapping[str, list[str]]) -> None:
     """Raise ValueError if a decoded value has another member than was sent, as after a change to `auto()` values."""
-    for (key, name), member in numbered_members(value).items():
-        sent = names.get(key, [name])
-        if name not in sent and all(type(member).__members__.get(one) is not member for one in sent):
-            raise ValueError(
-                f"{path} was sent as {type(member).__name__}.{sent[0]:.60}, but its number now means {name}. Keep "
-                "the numbers of an enum, and the old name as an alias, until the waiting jobs have run."
-            )
+    found: defaultdict[str, list[Enum]] = defaultdict(list)
+    for (key, _), member in numbered_members(value).items():
+        found[key].append(member)
+    for key, members in found.items():
+        for sent in names.get(key, ()):
+            if not any(_has_name(member, sent) for member in members):
+                raise ValueError(
+                    f"{path} was sent as {type(members[0]).__name__}.{sent:.60}, but its number now means "
+                    f"{members[0].name}. Keep the numbers of an enum, and the old name as an alias, until the waiting "
+                    "jobs have run."
+                )
+
+
+def _has_name(member: Enum, name: str) -> bool:
+    return name == str(member.name) or type(member).__members__.get(name) is member
 
 
 def _zone_name(value: datetime) -> str | None:
