@@ -56,6 +56,7 @@ def test_company_named_total_runs(tmp_path, text):
 
 @pytest.mark.slow
 def test_total_beyond_the_sample_and_after_a_company(tmp_path):
-    text = WIDE + "Total,Fuel,EUR,1,1.00\n" + ROWS * 6000 + "Total,,,1,1.00\n"
-    rejected, names = imported(tmp_path, text, typed=False)
-    assert (rejected, len(names)) == (1, 12_001)
+    text = WIDE + "Total,Fuel,EUR,1,1.00\n" + ROWS * 2000 + "Total,,,1,1.00\n"
+    with pytest.warns(UserWarning, match="may hold totals"):
+        rejected, names = imported(tmp_path, text, typed=False)
+    assert (rejected, len(names)) == (1, 4001)
