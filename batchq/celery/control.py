@@ -17,6 +17,7 @@ from batchq.celery.events import NO_SERVER, events_url
 from batchq.celery.inspection import Inspection, Pools, Reply, StoredTask, node_name
 from batchq.celery.revoked_results import mark_revoked
 from batchq.celery.sender import Sender
+from batchq.client.celery_tasks import add_revocation
 from batchq.core.formats.states import State
 from batchq.core.storage.chunks import chunked
 from batchq.errors import ConfigError
@@ -95,7 +96,7 @@ class Commands(Inspection):
 
     def revoke(self, task_id: str | list[str], terminate: bool = False, signal: Any = None, **_: object) -> Reply:
         ids = dict.fromkeys(str(one) for one in maybe_list(task_id) or ())
-        revocations.add(self._app, list(ids))
+        add_revocation(self._app.store, list(ids))
         active = [task for task in self._active if task.id in ids]
         running = {task.id for task in active}
         self._revoke_waiting([one for one in ids if one not in running])
@@ -122,7 +123,7 @@ class Commands(Inspection):
     ) -> Reply:
         given = dict(one.split("=", 1) for one in headers) if isinstance(headers, list) else headers
         stamps = {name: _as_list(values) for name, values in given.items()}
-        revocations.add(self._app, stamps=stamps)
+        add_revocation(self._app.store, stamps=stamps)
         if not terminate:
             return lambda pools: {"ok": f"headers {given} flagged as revoked, but not terminated"}
         matched: dict[str, set[Any]] = {}
@@ -148,7 +149,7 @@ class Commands(Inspection):
         if name not in _EXIT_SIGNALS:
             signals = {task.job.id: name for task in tasks if self._is_signalled(task)}
         if signals:
-            revocations.add(self._app, signals=signals)
+            add_revocation(self._app.store, signals=signals)
         for queue, job_ids in _by_queue(task for task in tasks if task.job.id not in signals):
             removals.cancel(self._app.store, queue, job_ids, by="a Celery revoke")
 
