@@ -36,7 +36,7 @@ def add_revocation(
 
 
 def may_be_in_chord(record: Mapping[str, Any], headers: Mapping[str, Any]) -> bool:
-    """A body that is not plain JSON hides the chord, but its headers show the chord's group."""
+    """Return whether a task names a chord. If its body is not plain JSON, any group may be a chord's."""
     return bool(record["embed"].get("chord") if "embed" in record else headers.get("group"))
 
 

@@ -73,7 +73,10 @@ class Postponed:
         return (action := self._action()) is not None and action.is_waiting
 
     def run(self, subject: str, function: Callable[[], object], check: Callable[[], object] = lambda: None) -> None:
-        """If the action must wait, `check` raises now what would otherwise fail it after the commit."""
+        """Call `function` now, or at the end of the caller's transaction.
+
+        In a transaction, `check` is called now, to raise an error that would otherwise come after the commit.
+        """
         if (transaction := current()) is None:
             function()
             return

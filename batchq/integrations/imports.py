@@ -37,7 +37,7 @@ class _Finder:
 
 
 class _Loader:
-    """Stands in for a module's loader until the module runs."""
+    """Wraps a module's loader until the module runs, and then calls the callback."""
 
     def __init__(self, loader: Any, callback: Callable[[], object]) -> None:
         self._loader, self._callback = loader, callback

@@ -108,7 +108,7 @@ def _copy_without_subclasses(value: Any) -> Any:
 
 
 def _shows_its_items(value: dict[Any, Any]) -> bool:
-    """A form shows one of the values that it stores for each key, and a defaultdict has a value for any key."""
+    """Return whether a subclass shows exactly the items that it stores. A form and a defaultdict do not."""
     if hasattr(type(value), "__missing__"):
         return False
     shown = {key: id(item) for key, item in value.items()}

@@ -118,7 +118,12 @@ class Labels:
     @cached_property
     def _text_places(self) -> list[int]:
         columns = enumerate(zip(*self._others, strict=True))
-        return [place for place, cells in columns if not any(map(_is_empty, cells)) and any(map(_is_text, cells))]
+        return [place for place, cells in columns if _is_filled_with_text(cells)]
+
+
+def _is_filled_with_text(column: Sequence[object]) -> bool:
+    """Return whether a column has no empty cell, and is not only numbers."""
+    return not any(map(_is_empty, column)) and any(map(_is_text, column))
 
 
 def _is_empty(cell: object) -> bool:
