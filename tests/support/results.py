@@ -2,17 +2,20 @@
 
 If BATCHQ__TEST_RESULTS names a file, the run leaves out the tests that it lists, and appends the tests that pass or
 fail. A skipped test is not listed, so a later run with more packages or programs gets it. Each line has the outcome,
-the id without and with its server, and the seconds that the test took, without its fixtures.
+the id without and with its server, and the seconds of the test's set-up, call and teardown. A shared fixture counts
+for the test that first or last uses it.
 """
 
 import os
 import re
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 
 from tests.support.servers import flavours
 
+PHASES = ("setup", "call", "teardown")
 _SETTLED = pytest.StashKey[list[str]]()
 
 
@@ -30,28 +33,37 @@ class Reporter:
     def __init__(self, config, path):
         self._config = config
         self._path = path
+        self._reports = defaultdict(list)
 
     def pytest_runtest_logreport(self, report):
         if report.failed:
             self._name_failure(report)
-        if report.failed or (report.passed and report.when == "call"):
-            self._record(report)
+        self._reports[report.nodeid].append(report)
+        # If a test process crashes, the last report has a phase of its own.
+        if report.when not in ("setup", "call"):
+            self._finish(report.nodeid, self._reports.pop(report.nodeid))
 
     def pytest_collectreport(self, report):
         if report.failed:
             self._name_failure(report)
-            self._record(report)
+            self._record("failed", report.nodeid, {})
 
     def _name_failure(self, report):
         if terminal := self._config.pluginmanager.get_plugin("terminalreporter"):
             terminal.write(f"\nFAILED: {report.nodeid}\n", flush=True, red=True)
 
-    def _record(self, report):
+    def _finish(self, nodeid, reports):
+        seconds = {report.when: report.duration for report in reports}
+        if any(report.failed for report in reports):
+            self._record("failed", nodeid, seconds)
+        elif any(report.passed and report.when == "call" for report in reports):
+            self._record("passed", nodeid, seconds)
+
+    def _record(self, outcome, nodeid, seconds):
         if self._path:
-            # The report of a module that cannot be collected has no duration.
-            seconds = getattr(report, "duration", 0)
+            times = [f"{seconds.get(phase, 0):.3f}" for phase in PHASES]
             with open(self._path, "a", encoding="utf-8") as file:
-                file.write(f"{report.outcome}\t{_key(report.nodeid)}\t{report.nodeid}\t{seconds:.3f}\n")
+                print(outcome, _key(nodeid), nodeid, *times, sep="\t", file=file)
 
 
 def pytest_configure(config):
