@@ -54,6 +54,7 @@ CLAIMS = {
         "or for a SQLAlchemy session that has changes": [SQLALCHEMY],
         "Workers never share a connection": [
             FIRST + "test_pool_refuses_a_connection_that_workers_would_share",
+            FIRST + "test_pool_refuses_a_sqlite_connection_in_wal_mode",
             "integrations/test_forking.py::test_no_two_processes_share_a_database_connection",
         ],
         "a Redis that evicts jobs is refused": [

@@ -275,6 +275,13 @@ def test_pool_refuses_a_connection_that_workers_would_share(project):
         assert "on_worker_start" in project.run("batchq start -n 2 --burst", code=2)
 
 
+def test_pool_refuses_a_sqlite_connection_in_wal_mode(project):
+    """Workers do not inherit its locks, so a reload would truncate the database's shared memory under them."""
+    connect = "import sqlite3\ndb = sqlite3.connect('shop.db')\ndb.executescript('PRAGMA journal_mode = WAL')"
+    project.write("tasks.py", GREETING + connect)
+    assert "shop.db" in project.run("batchq start -n 2 --burst", code=2)
+
+
 DJANGO_PROJECT = {
     "manage.py": """
         import os
@@ -330,6 +337,8 @@ from batchq import App
 
 app = App()
 engine = create_engine("sqlite:///shop.db")
+with engine.connect() as connection:
+    connection.exec_driver_sql("PRAGMA journal_mode = WAL")
 
 class Base(DeclarativeBase): ...
 
