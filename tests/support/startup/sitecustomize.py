@@ -77,6 +77,29 @@ class ChangingFinder:
         return spec
 
 
+class PlainRedis(SourceFileLoader):
+    """Imports redis-py as on a host without OpenTelemetry, whose SDK would take a third of the time of that import.
+
+    The app can still import the SDK. If it has already done so, redis-py gets it too.
+    """
+
+    @classmethod
+    def find_spec(cls, name, path=None, target=None):
+        if name != "redis" or "opentelemetry" in sys.modules:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is not None:
+            spec.loader = cls(name, spec.origin)
+        return spec
+
+    def exec_module(self, module):
+        sys.modules["opentelemetry"] = None
+        try:
+            super().exec_module(module)
+        finally:
+            del sys.modules["opentelemetry"]
+
+
 def run_hidden_module():
     """Run the `sitecustomize` module that this one hides, such as a test's or Homebrew's."""
     here = os.path.dirname(__file__)
@@ -96,6 +119,9 @@ def collect_garbage_rarely():
 collect_garbage_rarely()
 sys.meta_path.insert(0, ChangingFinder)
 if __name__ == "sitecustomize":
+    # Most programs start in this way. The others, such as those of the manual and the budgets, import all of redis-py.
+    if sys.orig_argv[1:3] == ["-m", "batchq"]:
+        sys.meta_path.insert(0, PlainRedis)
     run_hidden_module()
     if "BATCHQ__TEST_APPLICATION" in os.environ:
         import application_libraries  # noqa: F401
