@@ -24,7 +24,7 @@ def shop(here: Path) -> Path:
 
 @pytest.mark.parametrize("value", ["0", "-1", "2.5", "257", "100000", "08", "", "1_0", "\uff18", "four", "true", "nan"])
 def test_invalid_process_count_is_refused(run: Run, shop: Path, value: str) -> None:
-    run("start", "-n", value, "shop:app").refused(2, "processes", "-n", "from 1 to 256")
+    run("start", "-n", value, "shop:app", only_parses=True).refused(2, "processes", "-n", "from 1 to 256")
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_invalid_process_count_is_refused(run: Run, shop: Path, value: str) -> N
     ],
 )
 def test_invalid_options_are_refused(run: Run, shop: Path, args: tuple[str, ...], expected: tuple[str, ...]) -> None:
-    run("start", "-n", "1", "shop:app", *args).refused(2, *expected)
+    run("start", "-n", "1", "shop:app", *args, only_parses=True).refused(2, *expected)
 
 
 def test_startup_message_is_a_block_on_a_terminal_and_one_event_elsewhere(run: Run, shop: Path, url: str) -> None:

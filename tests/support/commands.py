@@ -96,17 +96,25 @@ def here(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def run(here: Path, url: str, starts_processes: None) -> Run:
-    """A function that runs `batchq ARGS...` in an empty folder, by default on the test's spool."""
+    """A function that runs `batchq ARGS...` in an empty folder, by default on the test's spool.
+
+    Pass `only_parses=True` to a `start` or `demo` that ends before it starts a pool. It then needs no new interpreter.
+    """
 
     def call(
-        *args: str, stdin: str | bytes = "", env: dict[str, str] | None = None, python: tuple[str, ...] = ()
+        *args: str,
+        stdin: str | bytes = "",
+        env: dict[str, str] | None = None,
+        python: tuple[str, ...] = (),
+        only_parses: bool = False,
     ) -> CommandResult:
         data = stdin.encode() if isinstance(stdin, str) else stdin
         # An import keeps its state beside the `spool` setting, whose default is outside the test's folder.
         own = {"BATCHQ_SPOOL": str(here / "import-state")} if args[:1] in (("import",), ("imports",)) else {}
         variables = environment(**({"BATCHQ_URL": url} | own | (env or {})))
         # A master re-executes its interpreter, and other variables may affect how the interpreter starts.
-        if not python and not {"start", "demo"} & set(args) and all(name.startswith("BATCHQ_") for name in env or {}):
+        starts_master = not only_parses and {"start", "demo"} & set(args)
+        if not python and not starts_master and all(name.startswith("BATCHQ_") for name in env or {}):
             code, out, err = run_forked(args, data, here, variables, DEADLINE_S)
             return CommandResult(code, out.decode(), err.decode())
         done = subprocess.run(

@@ -1,7 +1,8 @@
 """Moves the default spool, and raises the default timeouts so that a stalled machine does not look like an outage.
 
 `tests/conftest.py` imports this module, and puts its folder on PYTHONPATH for the programs that tests start. Each
-module of batchq is changed when the program imports it. A timeout that a test sets is left as it is.
+module of batchq is changed when the program imports it. A timeout that a test sets is left as it is. This module also
+shortens the start of those programs.
 """
 
 import gc
