@@ -7,6 +7,13 @@ from .deployment import RELEASES, Deployment, has_commit
 from .snapshot import recorded, restore
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_itemcollected(item):
+    """Most of these tests start several pools, so they are slow unless they are marked for the gate."""
+    if item.get_closest_marker("process") and not any(map(item.get_closest_marker, ("gate", "smoke"))):
+        item.add_marker("slow")
+
+
 @pytest.fixture(params=["spool", *flavours()])
 def server(request, servers):
     """The server that stores the jobs, or None for the spool."""

@@ -10,7 +10,7 @@ from batchq import App, ResultCode, State
 from batchq.features.schedules.queries import list_schedules, resume_schedule
 from tests.support.waiting import until
 
-from .deployment import V0_2
+from .deployment import RELEASES, V0_2
 from .report import describe
 from .scenario import IMPORT, ROWS, VALUE
 from .snapshot import recorded, restore
@@ -20,7 +20,6 @@ START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms")
 #: A master waits for a third of its `lease` setting before it recovers the jobs of an expired lease.
 RECOVER = (*START, "--lease", "3s")
 
-#: The gate reads the data of every release, and finishes its jobs. The other tests use only the oldest there.
 since_0_1 = pytest.mark.parametrize("released", oldest_in_gate(recorded()), indirect=True)
 since_0_2 = pytest.mark.parametrize("released", oldest_in_gate(recorded(since=V0_2)), indirect=True)
 
@@ -56,11 +55,13 @@ def assert_jobs_finish(app, deployment):
         deployment.cli("spool", "check")
 
 
+@pytest.mark.gate
 def test_data_reads_as_it_did_in_the_release(released, app, deployment):
     assert_unchanged(app, deployment, released)
 
 
-@pytest.mark.slow_variants("304bdf9|6c74185|e239c0e|adcb45b|83f77bb")
+@pytest.mark.slow_variants(f"^(?!.*{RELEASES[-1]})")
+@pytest.mark.gate
 def test_jobs_in_every_state_finish(released, app, deployment):
     assert_jobs_finish(app, deployment)
 
@@ -180,6 +181,7 @@ def read_schema(path):
 
 @pytest.mark.parametrize("server", ["spool"], indirect=True)
 @pytest.mark.parametrize(("commit", "version"), [("8dbd542", 1), ("6ee6bc2", 2)])
+@pytest.mark.gate
 def test_old_spool_schema_is_migrated(app, deployment, tmp_path, commit, version):
     assert_unchanged(app, deployment, restore(f"{commit}-spool", deployment))
     assert_jobs_finish(app, deployment)

@@ -29,6 +29,7 @@ def test_short_list_of_woken_jobs_takes_the_gaps_that_are_still_free(deployment)
         assert runs == [f"{name}-{label}" for label in expected]
 
 
+@pytest.mark.gate
 def test_dead_row_of_an_export_is_still_watched_after_its_list_was_emptied(app, deployment):
     assert import_export(deployment, EXPORTS)["enqueued"] == 1
     [first] = [job for job in app.jobs(queue="by-hour", state="dead") if job.kwargs["amount"] == 0]

@@ -25,6 +25,7 @@ def test_pool_continues_a_paced_backlog_and_the_work_of_lost_masters(app, deploy
     assert sorted(deployment.runs()) == expected
 
 
+@pytest.mark.gate
 def test_job_whose_limit_was_removed_keeps_its_place(app):
     store = app.store
     store.register("unlimited", WORKER, 60_000)

@@ -15,10 +15,12 @@ def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}-0_12", deployment, server and server.client)
 
 
+@pytest.mark.gate
 def test_pace_with_a_setback_still_applies(app, released):
     assert app.limits("woken")[0].pace == released["pace"]
 
 
+@pytest.mark.gate
 def test_released_job_keeps_its_place_at_its_limiter(app):
     for label in "abcd":
         [claim] = admit(app.store, "locked", LOCK)

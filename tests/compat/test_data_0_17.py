@@ -28,11 +28,13 @@ def test_rows_with_a_validator_run_once_and_their_imports_continue(deployment):
     ]
 
 
+@pytest.mark.gate
 def test_table_of_failed_rows_keeps_the_text_for_a_validator(app):
     rows = app.get_import("by-depot").failed().rows
     assert sorted(row[3:] for row in rows) == [["009", "2.500", "1,25", "closed"], ["010", "3,5", "free", ""]]
 
 
+@pytest.mark.gate
 def test_report_of_dedicated_workers_is_understood(app, deployment, released):
     def sizes(queue):
         [group] = serving(app.store.masters(), queue)

@@ -27,6 +27,7 @@ def test_parked_job_runs_once_its_handler_fits(deployment):
     assert sorted(deployment.runs()) == ["charge 7 5", "charge 8 5", "charge 9 0"]
 
 
+@pytest.mark.gate
 def test_ids_stay_taken(app):
     assert not app.enqueue("record", ["again"], queue="zoned", job_id="completed").created
     with pytest.raises(ConfigError, match="another handler"):

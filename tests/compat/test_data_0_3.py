@@ -92,6 +92,7 @@ def test_failed_rows_of_an_import_are_listed_and_corrected(released, app, deploy
     assert sorted(int(row[-1]) for row in imported.results().rows) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.gate
 def test_resumed_import_keeps_its_record(released, app, deployment):
     imported = app.get_import(released["imports"]["rows"]["id"])
     assert imported.progress().state == "stopped"

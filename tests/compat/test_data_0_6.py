@@ -27,6 +27,7 @@ def test_blobs_arrive_unchanged_and_requeued_parents_run_only_their_dead_childre
     assert sorted(deployment.runs()) == ["died-once-bad", "died-twice-bad"]
 
 
+@pytest.mark.gate
 def test_series_of_imports_continues_and_offers_a_dropped_row_again(app, deployment):
     for rows in EXPORTS:
         deployment.cli(*import_command(deployment, "by-day", rows), "--only-changed")

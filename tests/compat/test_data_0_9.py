@@ -38,6 +38,7 @@ def test_woken_jobs_keep_their_order_and_failed_workflows_continue(app, deployme
         assert runs.index(f"new-{name}") > runs.index(f"{name}-{count - 1}")
 
 
+@pytest.mark.gate
 def test_later_exports_notice_that_a_dead_row_of_the_first_was_deleted(app, deployment):
     assert import_export(deployment, EXPORTS)["enqueued"] == 1
     [first] = [job for job in app.jobs(queue="by-hour", state="dead") if job.kwargs["amount"] == 0]

@@ -59,6 +59,7 @@ def labels(name):
     return [f"{name}: 10 of 10", *(f"{name}-{label}" for label in numbered + steps)]
 
 
+@pytest.mark.gate
 def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, app):
     def produce(host, name, shared):
         return app.get_workflow(host.python("-c", PRODUCE, name, shared).strip())

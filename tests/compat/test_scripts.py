@@ -20,6 +20,7 @@ print(app.cancel(job.id).name)
 
 
 @pytest.mark.process
+@pytest.mark.gate
 def test_current_code_keeps_its_scripts_when_the_files_change(tmp_path, redis_server, prefix):
     deployment = Deployment(tmp_path, redis_server.url, prefix)
     deployment.install(PACKAGE)

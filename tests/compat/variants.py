@@ -1,4 +1,4 @@
-"""Chooses the release for which `.ci/run` runs a test. The others are marked as slow, and run in `.ci/matrix`."""
+"""Chooses the release for which `.ci/run` runs a test, if it runs that test at all. `.ci/matrix` runs the others."""
 
 import pytest
 
