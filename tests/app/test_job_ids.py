@@ -86,7 +86,7 @@ def test_job_id_is_refused_or_treated_literally_by_every_command(rig: Rig) -> No
     assert rig.stats().counts["pending"] == bystanders
 
 
-@pytest.mark.slow_variants("spool|timeout|pending|delayed|crash|purged|deleted")
+@pytest.mark.slow_variants("spool|timeout|pending|delayed|crash|purged|deleted|done|dead")
 @pytest.mark.parametrize(
     ("rig", "how"),
     [

@@ -83,6 +83,7 @@ def call_from_tasks(handler, calls):
     return asyncio.run(main())
 
 
+@pytest.mark.slow_variants("directly-False-0|bulk-False-7|bulk-False--|tasks-True-0|tasks-True-7|directly-False--")
 @SKEWS
 @pytest.mark.parametrize(("call", "ordered"), [(call_directly, False), (call_in_bulk, False), (call_from_tasks, True)])
 def test_debounced_job_has_the_last_arguments_after_a_stall(
@@ -101,6 +102,7 @@ def test_debounced_job_has_the_last_arguments_after_a_stall(
     assert [job.args for job in delayed(store)] == [[6]]
 
 
+@pytest.mark.slow_variants("directly-False")
 @pytest.mark.parametrize(
     ("call", "ordered"),
     [(call_directly, False), (call_directly, True), (call_in_bulk, False), (call_from_tasks, False)],

@@ -135,7 +135,7 @@ def test_fork_without_hooks_resets_ids_locks_and_threads(server, state):
     assert len(stored_ids()) == 4 * 4
 
 
-@pytest.mark.slow_variants("-up")
+@pytest.mark.slow_variants("-up|gunicorn")
 @pytest.mark.process
 @pytest.mark.parametrize("state", ["up", "down"])
 @pytest.mark.parametrize("program", COMMANDS)
@@ -146,6 +146,7 @@ def test_every_accepted_job_reaches_redis(server, monkeypatch, program, state):
     assert stored_ids() == sorted(response.text for response in responses)
 
 
+@pytest.mark.slow_variants("pyuwsgi")
 @pytest.mark.process
 @pytest.mark.parametrize("program", COMMANDS)
 def test_every_accepted_job_reaches_the_spool(tmp_path, monkeypatch, program):

@@ -59,6 +59,7 @@ def test_zero_setting_is_kept_or_refused_but_never_treated_as_unset(setting: str
     assert values == [expected]
 
 
+@pytest.mark.slow_variants("file")
 @pytest.mark.parametrize("source", ["environment", "file"])
 def test_config_command_shows_zero_settings_with_their_source(redis_rig: Rig, source: str) -> None:
     kept = [setting for setting, held in ZEROS.items() if held is not None]

@@ -16,6 +16,7 @@ def create(age: int, password: str):
 """
 
 
+@pytest.mark.slow_variants("Kennwort")
 @pytest.mark.process
 @pytest.mark.parametrize(("column", "flags"), [("Password", ()), ("Kennwort", ("--rename", "Kennwort=password"))])
 def test_column_with_passwords_is_hidden_and_not_downloaded(tmp_path, column, flags):

@@ -54,6 +54,7 @@ def test_token_of_a_read_only_dashboard_does_not_open_a_writable_one(app, tmp_pa
         assert get(f"{read_only.partition('?')[0]}?{writable.partition('?')[2]}").status_code == 200
 
 
+@pytest.mark.slow_variants("nginx$")
 @pytest.mark.parametrize("path", ["", "/", "/jobs/"], ids=["direct", "nginx", "nginx with a prefix"])
 def test_browser_signs_in_with_the_printed_address(app, tmp_path, page, path):
     with serving(tmp_path, "dashboard") as address, nginx(tmp_path, bare_proxy(address, path or "/")) as proxy:

@@ -65,6 +65,7 @@ def count(spool):
         return len(list(app.jobs()))
 
 
+@pytest.mark.slow_variants("parallel|runtests")
 @pytest.mark.parametrize(
     "command", ["manage.py test", "manage.py test --parallel 2", "runtests.py", "-m pytest shop/tests.py"]
 )

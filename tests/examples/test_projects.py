@@ -37,6 +37,7 @@ def test_documented_commands_send_a_receipt(name, tmp_path):
     assert re.findall("^To: (.*)", output, re.MULTILINE) == ["ada@example.org"]
 
 
+@pytest.mark.slow_variants("flask|fastapi")
 @pytest.mark.process
 @pytest.mark.parametrize("name", SHOPS)
 def test_variable_moves_the_spool_to_a_containers_volume(name, tmp_path):

@@ -54,6 +54,7 @@ def batched(jobs):
 ACTIONS = ["query", "query", "drop", "query", "abandon", "query", "hang", "query"]
 
 
+@pytest.mark.slow_variants("concurrent")
 @pytest.mark.parametrize("is_concurrent", [False, True], ids=["sync", "concurrent"])
 def test_jobs_run_after_a_dropped_connection_an_open_transaction_and_a_timeout(tmp_path, postgres, is_concurrent):
     import psycopg

@@ -68,6 +68,7 @@ print(backend == ask("select pg_backend_pid()"))
 """
 
 
+@pytest.mark.slow_variants("django")
 @pytest.mark.parametrize(
     "library",
     [

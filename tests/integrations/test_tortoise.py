@@ -79,6 +79,7 @@ def program(tmp_path):
     return Program(tmp_path, {"models.py": MODELS, "tasks.py": TASKS, "test.py": TEST})
 
 
+@pytest.mark.slow_variants("one_job")
 @pytest.mark.parametrize("flags", [(), ("--concurrency", "4")], ids=["one_job", "concurrent"])
 def test_jobs_and_later_hooks_have_the_connection(program, flags):
     program.run("tasks.py")

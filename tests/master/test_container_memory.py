@@ -42,6 +42,7 @@ def use_memory(rig, mib):
     rig.until(lambda: (rig.folder / "checks").stat().st_size >= checks + 3, "the master has checked")
 
 
+@pytest.mark.slow_variants("True")
 @on_spool
 @pytest.mark.parametrize("in_subprocess", [False, True])
 def test_only_the_largest_worker_is_killed_near_the_limit(rig, in_subprocess):

@@ -250,6 +250,7 @@ def run_command(rig, *args):
     return subprocess.run(line, cwd=rig.folder, env=rig.env(), capture_output=True, text=True, check=False).stderr
 
 
+@pytest.mark.slow_variants("flags1")
 @pytest.mark.parametrize(
     ("start_flags", "stop_flags"),
     [
@@ -275,6 +276,7 @@ def test_stop_says_how_many_jobs_it_interrupted(redis_rig: Rig, start_flags, sto
     assert (redis_rig.store.masters(), list(redis_rig.folder.glob("pool.pid*"))) == ([], [])
 
 
+@pytest.mark.slow_variants("flags1")
 @pytest.mark.parametrize("flags", [(), ("--pid-file", "pool.pid")])
 def test_pool_that_a_signal_has_stopped_leaves_no_report_and_no_file(redis_rig: Rig, flags) -> None:
     redis_rig.app(APP)

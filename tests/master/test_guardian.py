@@ -63,7 +63,7 @@ def nothing(rig: Rig, pool: Pool) -> None:
     pass
 
 
-@pytest.mark.slow_variants("begin_reload")
+@pytest.mark.slow_variants("begin_reload|nothing|kill_guardian")
 @pytest.mark.parametrize("before", [nothing, begin_reload, reload, kill_guardian])
 def test_subprocesses_of_handlers_end_when_the_master_is_killed(redis_rig: Rig, before: object) -> None:
     assert callable(before)

@@ -29,7 +29,7 @@ def leaves(end):
 """
 
 
-@pytest.mark.slow_variants("cancelled|stopped")
+@pytest.mark.slow_variants("cancelled|stopped|exits")
 @on_spool
 @pytest.mark.parametrize("end", ["times out", "exits", "cancelled", "stopped"])
 def test_subprocesses_of_a_handler_end_with_its_worker(rig: Rig, end: str) -> None:

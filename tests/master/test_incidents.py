@@ -138,6 +138,7 @@ CELLS = [f"{incident}:{pool}" for incident, pool in product(INCIDENTS, POOLS) if
 CELLS += ["cancel:kept", "outage:kept"]
 
 
+@pytest.mark.slow_variants("timeout:|outage:")
 @on_spool
 @pytest.mark.parametrize(
     "cell", [one if one in IN_GATE else pytest.param(one, marks=pytest.mark.slow) for one in CELLS]

@@ -245,6 +245,7 @@ def pay(number):
 """
 
 
+@pytest.mark.slow_variants("Queue-$")
 @pytest.mark.parametrize(("kind", "hook"), [("Queue", ""), ("SimpleQueue", ""), ("Queue", "listener.start()")])
 def test_each_record_of_a_queue_listener_is_written_once(rig, kind, hook):
     rig.app(override("batchq.master.exiting", FLUSH_S=3600) + LISTENER.format(kind=kind, hook=hook))
@@ -264,6 +265,7 @@ def draw():
 """
 
 
+@pytest.mark.slow_variants("no-preload")
 @pytest.mark.parametrize("flag", ["--preload", "--no-preload"])
 def test_replacement_does_not_repeat_the_numbers_of_a_modules_generator(rig, flag):
     rig.app(RECORD + GENERATOR)

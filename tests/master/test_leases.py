@@ -77,7 +77,7 @@ def kills_worker():
 """
 
 
-@pytest.mark.slow_variants("snoozes|buried|spool-fails")
+@pytest.mark.slow_variants("snoozes|buried|spool-fails|fails")
 @pytest.mark.parametrize(
     ("rig", "end", "when"),
     [

@@ -51,6 +51,7 @@ print(before, "asyncio" in sys.modules)
     assert done.stdout.split() == ["False", "True"]
 
 
+@pytest.mark.slow_variants("datetime|enum|json|uuid")
 @pytest.mark.process
 @pytest.mark.parametrize("looked_up", ["dataclasses", "datetime", "enum", "json", "uuid"])
 def test_ctrl_c_during_imports_raises_keyboard_interrupt(looked_up: str) -> None:

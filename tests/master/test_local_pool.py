@@ -107,6 +107,7 @@ def test_wait_false_leaves_waiting_jobs(rig):
     assert rig.stats().counts["delayed"] == 1
 
 
+@pytest.mark.slow_variants("SIGTERM")
 @on_spool
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
 def test_signal_to_the_script_leaves_no_process_and_releases_the_job(rig, number):
@@ -616,6 +617,7 @@ threading.Thread(target=threading.Event().wait, name="requests", daemon=True).st
 """
 
 
+@pytest.mark.slow_variants("False")
 @on_spool
 @pytest.mark.parametrize("isolated", [False, True])
 def test_log_listener_and_the_programs_other_threads_are_not_reported(rig, isolated):
@@ -635,6 +637,7 @@ def test_shared_pool_reports_a_metrics_server(rig):
     assert "PROMETHEUS_MULTIPROC_DIR" in run(rig, source)[1]
 
 
+@pytest.mark.slow_variants("dedicated=")
 @on_spool
 @pytest.mark.parametrize(
     ("arguments", "is_reported"),

@@ -184,6 +184,7 @@ def test_the_keda_manifest_reads_a_backlog_while_no_pool_runs(rig):
     assert server.returncode == 0
 
 
+@pytest.mark.slow_variants("False")
 @on_redis
 @pytest.mark.parametrize("serves", [False, True])
 def test_metrics_command_counts_problems(rig, serves):

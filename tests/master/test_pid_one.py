@@ -61,7 +61,7 @@ def test_master_as_pid_one_reaps_orphans_and_stops_gracefully(rig: Rig) -> None:
     rig.until_clean()
 
 
-@pytest.mark.slow_variants("ingress|dashboard|status")
+@pytest.mark.slow_variants("ingress|dashboard|status|no-preload|metrics")
 @on_spool
 @pytest.mark.parametrize(
     ("command", "number"),

@@ -233,7 +233,7 @@ FAULTS[CONCURRENT_FAULT] = _wrong_type("pending")
 SLOW_KEYS = ("prioritized", "attempts", "notes", "leases", "wake", "timer", "meta")
 
 
-@pytest.mark.slow_variants("busy|read.only|another")
+@pytest.mark.slow_variants("busy|read.only|another|hangs|out of memory")
 @pytest.mark.parametrize(
     "fault",
     [pytest.param(name, marks=pytest.mark.slow if name.split(" ")[0] in SLOW_KEYS else ()) for name in FAULTS],

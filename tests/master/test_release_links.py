@@ -43,6 +43,7 @@ def until_second_release_runs(rig, pool):
     rig.until(lambda: rig.ledger.entries("S2", job), "new code runs")
 
 
+@pytest.mark.slow_variants("no-pid-file")
 @pytest.mark.parametrize("settings", ["", 'pid_file = "var/pid"'], ids=["no-pid-file", "linked-pid-file"])
 def test_reload_and_stop_work_after_the_old_release_was_deleted(rig, settings):
     deploy(rig, 1, settings)

@@ -127,6 +127,7 @@ def test_reload_of_an_app_that_fails_to_import_keeps_the_old_workers(rig: Rig) -
     assert pool.stop() == 0
 
 
+@pytest.mark.slow_variants("^0")
 @on_spool
 @pytest.mark.parametrize("boot_timeout", ["1h", "0"])
 def test_boot_timeout_extends_the_time_to_import_the_app(rig: Rig, boot_timeout: str) -> None:

@@ -113,6 +113,7 @@ def test_job_longer_than_the_shutdown_timeout_is_interrupted_and_released(rig: R
     assert not rig.ledger.ends()
 
 
+@pytest.mark.slow_variants("SIGINT")
 @on_spool
 @pytest.mark.parametrize(
     "numbers",

@@ -106,6 +106,7 @@ def test_quiet_pool_stops_gracefully(rig: Rig) -> None:
     assert rig.stats().totals["completed"] == 1
 
 
+@pytest.mark.slow_variants("stuck_in_a_lock")
 @pytest.mark.parametrize("handler", ["stuck_in_c", "stuck_in_a_lock"])
 def test_sigusr1_logs_the_stacks_of_idle_and_stuck_workers(redis_rig: Rig, handler: str) -> None:
     redis_rig.app(APP)

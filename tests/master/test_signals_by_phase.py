@@ -73,6 +73,9 @@ def cases() -> Iterator[object]:
                 yield pytest.param(kind, phase, event, marks=marks, id=f"{phase}-{event}-{kind}")
 
 
+@pytest.mark.slow_variants(
+    "in_job-HUP|in_batch-worker-exit|settling-TSTP|settling-QUIT|idle-worker|in_job-INT|in_job-master|reloading-TTOU|stopping-CONT"
+)
 @pytest.mark.process
 @pytest.mark.parametrize(("kind", "phase", "event"), list(cases()))
 def test_no_job_is_lost_and_only_interrupted_jobs_run_again(

@@ -45,6 +45,7 @@ STOPS = {
 }
 
 
+@pytest.mark.slow_variants("^one")
 @on_spool
 @pytest.mark.parametrize("kind", STOPS)
 def test_stop_starts_no_new_job_and_ends_after_the_timeout_or_a_second_signal(rig: Rig, kind: str) -> None:
@@ -73,6 +74,7 @@ def test_stop_starts_no_new_job_and_ends_after_the_timeout_or_a_second_signal(ri
     assert {rig.job(job).attempt for job in (long, blocks_signals)} == {0}
 
 
+@pytest.mark.slow_variants("SIGUSR1")
 @on_spool
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1], ids=lambda n: n.name)
 def test_signal_during_startup_leaves_a_complete_pool_or_no_process(rig: Rig, number: signal.Signals) -> None:
@@ -148,7 +150,7 @@ IMPORTS = {
 }
 
 
-@pytest.mark.slow_variants("syntax|missing|sys.exit")
+@pytest.mark.slow_variants("syntax|missing|sys.exit|os._exit|ten megabytes")
 @on_spool
 @pytest.mark.parametrize("kind", IMPORTS)
 def test_app_that_cannot_be_imported_is_reported_once_before_any_fork(rig: Rig, kind: str) -> None:

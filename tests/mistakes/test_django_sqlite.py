@@ -43,6 +43,7 @@ def output_of(folder, version, command):
     return " ".join((done.stdout + done.stderr).split())
 
 
+@pytest.mark.slow_variants("check")
 @pytest.mark.parametrize("command", ["start -n 1 --burst", "check", pytest.param("doctor", marks=pytest.mark.slow)])
 def test_each_database_without_the_option_is_named(tmp_path, command):
     output = output_of(tmp_path, (5, 1), command)

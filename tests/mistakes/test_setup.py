@@ -47,6 +47,7 @@ def test_check_and_start_explain_the_app(run, here, redis_server, prefix, preloa
     assert run("check", "--json", env=env | {"BATCHQ_PREFIX": prefix}).json["warnings"] == warnings[:2]
 
 
+@pytest.mark.slow_variants("src/")
 @pytest.mark.parametrize("module", ["tasks.py", "src/shop/__init__.py"])
 def test_a_second_spool_is_refused_unless_a_pool_has_served_it(run, tmp_path, here, module, monkeypatch, caplog):
     path = here / module

@@ -53,6 +53,7 @@ def run(*words):
     return subprocess.run([sys.executable, "-c", PROGRAM, *words], capture_output=True, text=True)
 
 
+@pytest.mark.slow_variants("find|ship")
 @pytest.mark.parametrize(
     ("handler", "value", "output"),
     [

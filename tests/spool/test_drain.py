@@ -63,6 +63,7 @@ def _run_all(path: Path) -> list[str]:
     return ran
 
 
+@pytest.mark.slow_variants("I1|T3|I5")
 @pytest.mark.process
 @pytest.mark.parametrize("point", ["I1", "I2", "T3", "T4", "I4", "I5"])
 def test_each_job_is_ingested_once_despite_crashes(path: Path, point: str) -> None:
@@ -85,6 +86,7 @@ def test_each_job_is_ingested_once_despite_crashes(path: Path, point: str) -> No
     check_counters(path)
 
 
+@pytest.mark.slow_variants("P[135]")
 @pytest.mark.process
 @pytest.mark.parametrize("point", ["P1", "P2", "P3", "P4", "P5", "P6"])
 def test_crashed_producer_leaves_a_whole_file_or_none(path: Path, point: str) -> None:

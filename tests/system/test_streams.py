@@ -89,6 +89,7 @@ def start(rig: Rig, how: str) -> Pool:
     return pool.wait_ready(2)
 
 
+@pytest.mark.slow_variants("no-stdin")
 @on_spool
 @pytest.mark.parametrize("how", ["<&-", "<&- >&- 2>&-"], ids=["no-stdin", "none"])
 @needs_proc
@@ -220,6 +221,7 @@ def test_low_descriptor_limit_runs_fewer_workers_and_logs_the_reason(rig: Rig) -
     assert pool.stop() == 0
 
 
+@pytest.mark.slow_variants("20")
 @pytest.mark.parametrize("files", [12, 20])
 def test_too_few_descriptors_for_any_worker_end_the_pool(redis_rig: Rig, files: int) -> None:
     redis_rig.app(APP)
@@ -264,6 +266,7 @@ print("redirected")
 """
 
 
+@pytest.mark.slow_variants("socket")
 @needs_proc
 @pytest.mark.process
 @pytest.mark.parametrize("kind", ["socket", "pipe"])

@@ -36,6 +36,7 @@ app.job(name="soft", timeout=0.05, result=True, catches_timeout=True)(handler)
 """
 
 
+@pytest.mark.slow_variants("plain")
 @on_spool
 @pytest.mark.parametrize(("kind", "concurrency"), [("plain", "1"), ("async", "4")])
 def test_dead_and_retry_are_kept_and_a_result_needs_the_option(rig, kind, concurrency):

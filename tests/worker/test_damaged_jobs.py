@@ -28,6 +28,7 @@ DAMAGE = ['"t":"x"', '"at":[1]', '"max":"3"', '"timeout":-1', '"keep":"x"', '"ar
 both_loops = pytest.mark.parametrize("flags", [(), ("-c", "4", "--threads")], ids=["sync", "concurrent"])
 
 
+@pytest.mark.slow_variants("sync")
 @both_loops
 def test_damaged_rows_die_and_the_others_run(rig, flags):
     rig.app(APP if flags else APP + BATCHED)
@@ -48,6 +49,7 @@ def test_damaged_rows_die_and_the_others_run(rig, flags):
     assert rig.store.purge("default", State.DEAD, ids) == count
 
 
+@pytest.mark.slow_variants("concurrent")
 @both_loops
 def test_broken_queue_stops_alone_and_resumes(redis_rig, flags):
     rig = redis_rig
@@ -87,6 +89,7 @@ def upgrade():
 """
 
 
+@pytest.mark.slow_variants("concurrent")
 @both_loops
 def test_worker_exits_on_a_newer_data_format(redis_rig, flags):
     rig = redis_rig

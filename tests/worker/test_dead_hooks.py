@@ -211,6 +211,7 @@ async def step(kind):
 """
 
 
+@pytest.mark.slow_variants("^1")
 @on_redis
 @pytest.mark.parametrize("concurrency", ["1", "4"])
 def test_async_hook_runs_in_the_loop_of_the_start_hooks(rig: Rig, concurrency: str) -> None:

@@ -219,6 +219,7 @@ def forks(number):
 """
 
 
+@pytest.mark.slow_variants("^2")
 @on_spool
 @pytest.mark.parametrize("concurrency", ["1", "2"])
 def test_child_of_a_handler_can_be_terminated_right_after_the_fork(rig: Rig, concurrency: str) -> None:

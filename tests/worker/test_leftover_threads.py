@@ -59,6 +59,7 @@ def let_workers_turn(rig):
     rig.until(lambda: rig.stats().totals["completed"] > done, "the probe")
 
 
+@pytest.mark.slow_variants("concurrent")
 @pytest.mark.parametrize("flags", [("-c", "1"), ("-c", "4")], ids=["sync", "concurrent"])
 def test_cancelled_job_stays_active_until_its_thread_ends(rig, flags):
     rig.app(APP)
@@ -75,6 +76,7 @@ def test_cancelled_job_stays_active_until_its_thread_ends(rig, flags):
     assert not pool.lines("killed")
 
 
+@pytest.mark.slow_variants("concurrent")
 @pytest.mark.parametrize("flags", [(), ("-c", "4")], ids=["sync", "concurrent"])
 def test_thread_that_outlives_the_grace_period_ends_before_its_job(rig, flags):
     rig.app(APP)
@@ -112,6 +114,7 @@ async def handles(name):
 """
 
 
+@pytest.mark.slow_variants("sync")
 @pytest.mark.parametrize("flags", [("-c", "1"), ("-c", "4")], ids=["sync", "concurrent"])
 def test_handler_that_catches_its_timeout_and_ends_the_job_keeps_that_outcome(rig, flags):
     rig.app(APP + HANDLES_TIMEOUT)

@@ -109,6 +109,7 @@ def kept_tables(rig, failures):
     return json.loads((rig.folder / "alive.json").read_text())
 
 
+@pytest.mark.slow_variants("^1")
 @on_redis
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_failed_calls_keep_no_variables(rig, concurrency):

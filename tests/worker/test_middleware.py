@@ -51,6 +51,7 @@ async def endless():
 """
 
 
+@pytest.mark.slow_variants("-1$")
 @pytest.mark.parametrize("concurrency", ["1", "4"])
 def test_metadata_and_types_reach_every_kind_of_handler(rig, concurrency):
     rig.app(SOURCE)

@@ -115,7 +115,7 @@ CHANGE_GROUPS = [(name,) for name in re.findall(r"@kind\ndef (\w+)", PROCESS_CHA
 ]
 
 
-@pytest.mark.slow_variants("ignores|session|umask|timer")
+@pytest.mark.slow_variants("ignores|session|umask|timer|removes_its_cwd|leaves_a_pool|sets_a_wakeup_fd")
 @pytest.mark.parametrize(
     ("rig", "changes"),
     [*(("spool", group) for group in CHANGE_GROUPS), (flavours()[0], TOGETHER)],
@@ -227,7 +227,7 @@ def fill_pipe(pipe: int) -> None:
     os.set_blocking(pipe, True)
 
 
-@pytest.mark.slow_variants("leaves|full")
+@pytest.mark.slow_variants("leaves|full|all closed")
 @on_spool
 @pytest.mark.parametrize(
     "kind", ["reader leaves", "nobody reads", "all closed", pytest.param("full disk", marks=needs_dev_full)]

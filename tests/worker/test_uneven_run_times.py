@@ -31,7 +31,7 @@ workers = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.slow_variants("threads")
+@pytest.mark.slow_variants("threads|async")
 @on_spool
 @workers
 def test_few_jobs_are_released_if_every_25th_is_slow(rig, handler, concurrency):
@@ -44,7 +44,7 @@ def test_few_jobs_are_released_if_every_25th_is_slow(rig, handler, concurrency):
     assert totals["released"] <= (24 + 500 / 12 if concurrency == "1" else 0)
 
 
-@pytest.mark.slow_variants("async")
+@pytest.mark.slow_variants("async|^sync")
 @on_spool
 @workers
 def test_jobs_behind_a_slow_one_run_before_it_ends(rig, handler, concurrency):

@@ -49,6 +49,7 @@ def die_at_acknowledgement():
 """
 
 
+@pytest.mark.slow_variants("concurrent")
 @both_workers
 def test_death_after_the_handler_returns_counts_as_a_crash(rig, flags):
     rig.app(APP)
@@ -87,6 +88,7 @@ def test_prefetched_jobs_are_not_blamed_for_closed_descriptors(rig):
     assert "closed its file descriptors" in rig.job(jobs[20]).errors[0]["error"]
 
 
+@pytest.mark.slow_variants("sync")
 @on_redis
 @both_workers
 def test_worker_is_replaced_after_closed_streams_or_leftover_threads(rig, flags):
@@ -126,6 +128,7 @@ def test_worker_that_never_boots_fails_ping_until_a_reload_fixes_it(rig, capsys)
     assert pool.stop() == 0
 
 
+@pytest.mark.slow_variants("flags1|flags2")
 @on_spool
 @pytest.mark.parametrize(
     ("hook", "flags", "code", "message"),

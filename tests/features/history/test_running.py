@@ -29,6 +29,7 @@ private = app.job(name="private", history="minimal")(work)
 """
 
 
+@pytest.mark.slow_variants("options1")
 @on_spool
 @pytest.mark.parametrize("options", [("-n", "3"), ("-n", "1", "-c", "3")])
 def test_pool_reports_the_start_and_log_of_long_jobs(rig, options):

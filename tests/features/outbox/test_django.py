@@ -39,6 +39,7 @@ def site(database_url, folder, batchq, **files):
     return Program(folder, files, DJANGO_SETTINGS_MODULE="settings")
 
 
+@pytest.mark.slow_variants("postgresql-django_default|mysql-django_default")
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("module", "batchq"), [("django_checks", {"OUTBOX": True}), ("django_default_checks", {"MAX_PENDING": "full:1"})]
@@ -95,6 +96,7 @@ with atomic():
 KILLED_BEFORE_THE_COMMIT = "from shop import *\nwith atomic():\n    place('uncommitted')\n    os._exit(0)"
 
 
+@pytest.mark.slow_variants("sqlite|mysql")
 @pytest.mark.process
 def test_pool_runs_the_jobs_of_each_commit_once_despite_crashes_and_retried_steps(database_url, tmp_path):
     program = site(database_url, tmp_path, {}, shop=SHOP)

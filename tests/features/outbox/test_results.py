@@ -7,6 +7,7 @@ from batchq.client import refs
 from batchq.client.producer import Producer
 
 
+@pytest.mark.slow_variants("postgresql-True|mysql-False")
 @pytest.mark.parametrize("joins_transaction", [False, True])
 def test_result_ends_when_the_row_has_left_the_outbox_and_the_job_is_gone(new_shop, monkeypatch, joins_transaction):
     shop = new_shop(max_pending=1)

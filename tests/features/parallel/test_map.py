@@ -450,6 +450,7 @@ each_generator = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow_variants("numpy")
 @each_generator
 def test_seeded_generator_in_an_object_serves_only_one_worker(script, new):
     require("numpy")

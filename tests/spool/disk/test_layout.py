@@ -17,6 +17,7 @@ from batchq.spool.disk import fs
 from tests.support.spools import Q, a_job, claim_all, run
 
 
+@pytest.mark.slow_variants("63|511")
 @pytest.mark.process
 @pytest.mark.parametrize("umask", [0o000, 0o077, 0o777])
 def test_files_and_directories_are_private_under_any_umask(tmp_path: Path, umask: int) -> None:

@@ -69,6 +69,7 @@ def test_jobs_lost_before_the_aof_sync_are_resent_unless_confirm_is_reply(
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
 
 
+@pytest.mark.slow_variants("grace")
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
 def test_resent_jobs_come_before_newly_spooled_jobs(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm
@@ -86,6 +87,7 @@ def test_resent_jobs_come_before_newly_spooled_jobs(
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["a", "b", "c"]
 
 
+@pytest.mark.slow_variants("waitaof")
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
 def test_jobs_resent_after_a_restart_do_not_run_twice(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm, caplog: pytest.LogCaptureFixture
@@ -137,6 +139,7 @@ def test_new_files_are_forwarded_while_a_confirmation_is_pending(valkey: Callabl
     assert complete_all(store) == ids
 
 
+@pytest.mark.slow_variants("waitaof")
 @pytest.mark.parametrize(("confirm", "hold_ms"), [("waitaof", 2000), ("grace", 5000)])
 def test_file_is_not_confirmed_before_the_hold_time(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm, hold_ms: int
@@ -156,6 +159,7 @@ def test_file_is_not_confirmed_before_the_hold_time(
     assert complete_all(store) == ["a"]
 
 
+@pytest.mark.slow_variants("grace")
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
 def test_demoted_primary_does_not_confirm(
     valkey: Callable[..., Server], single_attempt: Callable[..., RedisStore], spool: Path, confirm: ForwardConfirm
@@ -233,6 +237,7 @@ def test_slow_server_that_cannot_confirm_gets_no_jobs(valkey: Callable[..., Serv
     assert RedisStore(server.url, prefix="c").stats(Q).totals["enqueued"] == 0
 
 
+@pytest.mark.slow_variants("grace")
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
 def test_forwarding_waits_for_a_full_server_and_logs_once(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm, caplog: pytest.LogCaptureFixture
@@ -320,6 +325,7 @@ def two_forwarders(server: Server, spool: Path, confirm: ForwardConfirm) -> Iter
             one.wait()
 
 
+@pytest.mark.slow_variants("grace")
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
 def test_random_kills_of_server_and_forwarders_lose_and_duplicate_no_job(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm

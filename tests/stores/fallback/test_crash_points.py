@@ -80,6 +80,7 @@ def complete_pending(store: Store) -> list[str]:
     return ran
 
 
+@pytest.mark.slow_variants("drop-P[^4]|ingest-(I|T3)|reply-(I1|W[135])|waitaof-W[^4]|grace-W[^3]")
 @pytest.mark.parametrize(("operation", "point", "meanwhile"), POINTS)
 def test_spool_is_consistent_and_recovers_after_two_crashes(
     redis_server: Server, syncing_server: Server, prefix: str, path: Path, operation: str, point: str, meanwhile: str

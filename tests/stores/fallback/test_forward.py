@@ -51,6 +51,7 @@ def spool_three_files(spool: Path, store: RedisStore) -> list[str]:
     return ["a", "b", "c", *(job.id for _, job in many)]
 
 
+@pytest.mark.slow_variants("pending-(I1|W[25])|completed-W[13]")
 @pytest.mark.process
 @pytest.mark.parametrize("point", ["I1", "W1", "W2", "W3", "W5"])
 @pytest.mark.parametrize("meanwhile", ["left pending", "completed"])

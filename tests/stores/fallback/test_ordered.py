@@ -116,6 +116,7 @@ def test_ordered_enqueue_ignores_unconfirmed_files_and_files_for_other_servers(
     assert pending_arguments(store) == [1, 2, 3]
 
 
+@pytest.mark.slow_variants("grace")
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
 def test_ordered_enqueue_follows_forwarded_jobs_that_redis_lost(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm
@@ -171,6 +172,7 @@ def test_ordered_enqueue_sees_files_that_another_forwarder_restores_during_its_c
         assert pending_arguments(RedisStore(server.url, prefix="c"))[:2] == [1, 2]
 
 
+@pytest.mark.slow_variants("waitaof")
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
 def test_unresponsive_server_delays_only_the_first_ordered_enqueue(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm

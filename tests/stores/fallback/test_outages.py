@@ -52,6 +52,7 @@ def producer_app(rig: Rig, url: str, **settings: object) -> App:
     return App(url, **base, enqueue_timeout=0.2, **settings)
 
 
+@pytest.mark.slow_variants("replied")
 @pytest.mark.parametrize("confirmed", [False, True], ids=["replied", "confirmed"])
 def test_each_job_runs_once_across_server_restarts(serve: Serve, rig_on: RigOn, confirmed: bool) -> None:
     server = serve(*DURABLE)

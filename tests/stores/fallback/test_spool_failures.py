@@ -98,6 +98,7 @@ def matching_lines(lines: list[str], pattern: str) -> list[int]:
     return [n for n, line in enumerate(lines) if re.search(pattern, line)]
 
 
+@pytest.mark.slow_variants("(?<!spool)-one|spool-many")
 @pytest.mark.skipif(not can_trace(), reason="needs strace and permission to trace")
 @pytest.mark.parametrize("jobs", ["one", "many"])
 def test_accepted_job_is_synced_to_disk_before_the_command_succeeds(

@@ -38,6 +38,7 @@ def enqueue(store, queue):
         return store.enqueue(queue, [NewJob(random_name(), pack_row("send"))])
 
 
+@pytest.mark.slow_variants("migrating-worker|hanging-producer")
 @pytest.mark.parametrize(
     ("failure", "caller"),
     [(hanging, "worker"), (killed, "master"), (migrating, "worker"), (migrating, "producer"), (hanging, "producer")],

@@ -104,6 +104,7 @@ def command(cluster, capsys, monkeypatch, tmp_path):
     return run
 
 
+@pytest.mark.slow_variants("lost[01]")
 @pytest.mark.parametrize("lost", [(), ("masters",), ("queues",)])
 def test_commands_show_the_healthy_queue_and_still_fail(cluster, outage, command, lost):
     app, good, bad = outage(*lost)
@@ -126,6 +127,7 @@ def test_commands_show_the_healthy_queue_and_still_fail(cluster, outage, command
     assert ('kind="check_failed"' in metrics) == bool(lost)
 
 
+@pytest.mark.slow_variants("lost1")
 @pytest.mark.parametrize("lost", [(), ("masters", "queues")])
 def test_dashboard_shows_the_healthy_queue(cluster, outage, lost, monkeypatch):
     app, good, bad = outage(*lost)
@@ -145,6 +147,7 @@ def test_dashboard_shows_the_healthy_queue(cluster, outage, lost, monkeypatch):
     assert all(f"Queue {bad} cannot be read" in page for page in pages)
 
 
+@pytest.mark.slow_variants("lost[02]")
 @pytest.mark.parametrize("lost", [(), ("masters",), ("queues",)])
 def test_dashboard_tells_a_monitor_of_the_outage(cluster, outage, lost):
     app, good, bad = outage(*lost)
@@ -197,6 +200,7 @@ def declare(app, queue, *names):
     return [app.registry.schedules[name] for name in names]
 
 
+@pytest.mark.slow_variants("lost1")
 @pytest.mark.parametrize("lost", [(), ("scheduled",)])
 def test_schedule_starts_during_an_outage_unless_it_may_have_moved(cluster, outage, lost, caplog):
     app, good, bad = outage(*lost)
