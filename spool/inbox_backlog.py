@@ -155,18 +155,24 @@ class Backlog:
                 size += 1
                 if size > MAX_NAMES:
                     size -= self._drop_newest(listed)
-        # A listing can miss a file that arrives meanwhile, yet include the same producer's next one. A second has both.
         if listed:
-            for name in self._new.scan():
-                yield
-                if (tag := self._tag(name)) is None or name in listed[tag]:
-                    continue
-                if tag not in self._dropped or name < self._dropped[tag]:
-                    self._missed[tag] = min(name, self._missed.get(tag, name))
+            yield from self._find_missed(listed)
         for tag, names in listed.items():
             self._heaps[tag] = list(names)
             heapify(self._heaps[tag])
         self._listed_at = self._clock.monotonic()
+
+    def _find_missed(self, listed: defaultdict[str, set[str]]) -> Iterator[None]:
+        """List the folder again, and note each tag's oldest name that `listed` lacks. Yields once for each entry.
+
+        A listing can miss a file that arrives meanwhile, yet include the same producer's next one. A second has both.
+        """
+        for name in self._new.scan():
+            yield
+            if (tag := self._tag(name)) is None or name in listed[tag]:
+                continue
+            if tag not in self._dropped or name < self._dropped[tag]:
+                self._missed[tag] = min(name, self._missed.get(tag, name))
 
     def _tag(self, name: str) -> str | None:
         if name.startswith(".") or not self._is_wanted(name):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import NamedTuple
 
@@ -81,6 +81,11 @@ def delete_old(store: Store, queue: str, *, dead_keep_ms: int, dead_limit: int |
         yield 0
 
 
+def _old_ids(first: Iterable[tuple[str, int]], cutoff_ms: int, *, surplus: float) -> list[str]:
+    """Return the ids of the first `surplus` jobs, and of those whose time is at most `cutoff_ms`."""
+    return [job_id for n, (job_id, at_ms) in enumerate(first) if n < surplus or at_ms <= cutoff_ms]
+
+
 def _halting(store: Store, queue: str, dead_ids: list[str]) -> list[str]:
     """Return the jobs that halt their sequences. Deleting one would silently let its sequence continue."""
     members = store.monitor().memberships(queue, dead_ids) if dead_ids else {}
@@ -93,7 +98,7 @@ def _delete(store: Store, queue: str, state: State, cutoff_ms: int, keep: float 
     imports: set[str] = set()
     while True:
         first, total = store.first_ended(queue, state, DELETE_LIMIT, last_kept)
-        old = [job_id for n, (job_id, at_ms) in enumerate(first, kept) if at_ms <= cutoff_ms or total - n > keep]
+        old = _old_ids(first, cutoff_ms, surplus=total - kept - keep)
         halted = _halting(store, queue, old) if state is State.DEAD else []
         held = store.hold_results(queue, old) if state is State.COMPLETED else []
         spared = {*halted, *held}

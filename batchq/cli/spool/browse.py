@@ -71,11 +71,7 @@ def _entries(store: SpoolStore, place: str) -> Iterator[tuple[str, str, str]]:
     layout = Layout(store.path)
     match place.split("/") if place else []:
         case []:
-            for folder in FOLDERS:
-                yield f"inbox/{folder}/", f"{sum(1 for _ in files(layout, folder))} files", ""
-            for queue in store.queues():
-                for state, n in store.stats(queue).counts.items():
-                    yield f"{queue}/{state}/", f"{n} jobs", ""
+            yield from _totals(store, layout)
         case ["inbox"]:
             for folder in FOLDERS:
                 yield from _entries(store, f"inbox/{folder}")
@@ -93,6 +89,15 @@ def _entries(store: SpoolStore, place: str) -> Iterator[tuple[str, str, str]]:
                 f"{place!r:.200}: no such location; use inbox/<{'|'.join(FOLDERS)}>, <queue> or "
                 f"<queue>/<{'|'.join(STATES)}>"
             )
+
+
+def _totals(store: SpoolStore, layout: Layout) -> Iterator[tuple[str, str, str]]:
+    """Yield an entry for each folder of the inbox, and for each state of each queue."""
+    for folder in FOLDERS:
+        yield f"inbox/{folder}/", f"{sum(1 for _ in files(layout, folder))} files", ""
+    for queue in store.queues():
+        for state, n in store.stats(queue).counts.items():
+            yield f"{queue}/{state}/", f"{n} jobs", ""
 
 
 def _jobs(store: SpoolStore, queue: str, state: str) -> Iterator[Job]:

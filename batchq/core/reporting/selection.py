@@ -35,6 +35,11 @@ def host_part(host: str) -> str:
     return re.sub(r"[^A-Za-z0-9-]", "-", host)[:MAX_HOST] or "host"
 
 
+def _last_event_ms(job: Outline) -> int:
+    """Return when a job that is not dead last failed. For any other job, return the time of its state."""
+    return job.failed_ms if job.kind and job.state is not State.DEAD else job.since_ms
+
+
 def _spellings_of_host(host: str) -> set[str]:
     """Return the ways in which a worker's id may name this host.
 
@@ -341,19 +346,22 @@ class Selection:
                 return False
         if self.older_than_ms is not None and job.since_ms > now_ms - self.older_than_ms:
             return False
-        if self.since_ms is not None:
-            last_ms = job.failed_ms if job.kind and job.state is not State.DEAD else job.since_ms
-            if last_ms < now_ms - self.since_ms:
-                return False
-        if self.error is not None and not (job.kind and self.error.lower() in job.failure.lower()):
+        if self.since_ms is not None and _last_event_ms(job) < now_ms - self.since_ms:
             return False
-        if self.group is not None and not (job.kind and self.group == job.failure_group):
+        if (self.error is not None or self.group is not None) and not self._wants_failure(job):
             return False
         if (self.status or self.waits_for) and not job.may_have_status:
             return False
         if self.batch not in (None, job.batch):
             return False
         return self.suspended in (None, job.is_suspended)
+
+    def _wants_failure(self, job: Outline) -> bool:
+        if not job.kind:
+            return False
+        if self.error is not None and self.error.lower() not in job.failure.lower():
+            return False
+        return self.group is None or self.group == job.failure_group
 
     def wants(self, job: Job, now_ms: int) -> bool:
         """Return whether the job is known to match. `now_ms` is the store's time."""
@@ -381,7 +389,7 @@ class Selection:
 
     def _wants_fields(self, job: Job, now_ms: int) -> bool:
         outline = Outline.of(job)
-        if self.due_ms is not None and (job.state is not State.DELAYED or job.blocked or self.is_past(job, now_ms)):
+        if self.due_ms is not None and not self._is_due_in_time(job, now_ms):
             return False
         if self.host is not None:
             hosts = host_of(outline.worker), host_of(job.worker)
@@ -395,6 +403,10 @@ class Selection:
             and (self.waits_for is None or self.waits_for in (job.waits_for or ()))
             and (self.search is None or _contains(job, self.search))
         )
+
+    def _is_due_in_time(self, job: Job, now_ms: int) -> bool:
+        has_due_time = job.state is State.DELAYED and not job.blocked
+        return has_due_time and not self.is_past(job, now_ms)
 
     def is_past(self, job: Job, now_ms: int) -> bool:
         """Return whether no later job in this job's list can match. Delayed jobs are listed by their due times."""
