@@ -86,7 +86,8 @@ class RunningCensus:
                     counts["ours"] += jobs if self._is_ours(name) else 0
                 yield True
         for name in self._bad.scan():
-            counts["bad"] += not name.endswith(".why")
+            if not name.endswith(".why"):
+                counts["bad"] += 1
             yield True
         for _ in self._sent.scan():
             counts["sent"] += 1

@@ -129,10 +129,7 @@ class Commands(Inspection):
         matched: dict[str, set[Any]] = {}
         terminated = []
         for task in self._active:
-            own = task.headers.get("stamps") or {}
-            shared = [
-                (name, value) for name in stamps for value in _as_list(own.get(name, [])) if value in stamps[name]
-            ]
+            shared = list(_shared_stamps(task.headers.get("stamps") or {}, stamps))
             for name, value in shared:
                 matched.setdefault(name, set()).add(str(value))
             if shared:
@@ -174,6 +171,14 @@ def _by_queue(tasks: Iterable[StoredTask]) -> Iterator[tuple[str, list[str]]]:
     for task in tasks:
         ids[task.job.queue].append(task.job.id)
     return ((queue, chunk) for queue in ids for chunk in chunked(ids[queue], len))
+
+
+def _shared_stamps(own: dict[str, Any], wanted: dict[str, list[Any]]) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each of a task's own stamps that is wanted."""
+    for name, values in wanted.items():
+        for value in _as_list(own.get(name, [])):
+            if value in values:
+                yield name, value
 
 
 def _as_list(value: object) -> list[Any]:

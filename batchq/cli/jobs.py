@@ -106,7 +106,8 @@ def _implied_state(state: str | None, by: str | None, chosen: JobFilterOptions, 
     if state is not None:
         return state
     what = chosen.what
-    if what.due_ms is not None or what.suspended or what.status or what.waits_for or by == "status":
+    asks_for_status = what.status or what.waits_for or by == "status"
+    if what.due_ms is not None or what.suspended or asks_for_status:
         return "delayed"
     return None
 

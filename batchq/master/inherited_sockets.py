@@ -47,9 +47,13 @@ def _unusable(given: Collection[int]) -> dict[int, str]:
     gc.collect()
     reconnecting = {one.fileno() for one in _socket_objects() if _reconnects(one)}
     harmless = {*given, *reconnecting, *_of_log_handlers()}
-    # Workers reset the connections of a Manager's proxies.
-    peers = {fd: peer for fd, peer in _peers().items() if fd not in harmless and "/pymp-" not in peer}
-    return {fd: peer for fd, peer in peers.items() if not _is_ddtrace_agent(peer)}
+    unusable = {}
+    for fd, peer in _peers().items():
+        # Workers reset the connections of a Manager's proxies.
+        is_manager = "/pymp-" in peer
+        if not (fd in harmless or is_manager or _is_ddtrace_agent(peer)):
+            unusable[fd] = peer
+    return unusable
 
 
 def _is_ddtrace_agent(peer: str) -> bool:
@@ -67,7 +71,9 @@ def _modules_of_owners(descriptors: Collection[int]) -> dict[int, list[str]]:
     Calling those methods could connect a lazy client, so this is only for a process that is about to exit.
     """
     owners = {one.fileno(): _modules_of_holders(one) for one in _socket_objects() if one.fileno() in descriptors}
-    drivers = [kind for kind in set(map(type, gc.get_objects())) if of_package([kind.__module__]) and _has_fileno(kind)]
+    classes = set(map(type, gc.get_objects()))
+    from_packages = (kind for kind in classes if of_package([kind.__module__]))
+    drivers = [kind for kind in from_packages if _has_fileno(kind)]
     for one in instances_of(*drivers):
         with suppress(Exception):
             owners.setdefault(one.fileno(), []).append(type(one).__module__)

@@ -116,7 +116,9 @@ class DebouncedCall(NamedTuple):
 def debounced_call(tx: QueueTransaction, job: JobRecord) -> DebouncedCall | None:
     """Return None unless the job is debounced and once took its key."""
     policy = job.policy()
-    if policy is None or not policy.key or "debounce" not in policy.fields or tx.exists(_IS_KEYLESS, job.id):
+    if policy is None or "debounce" not in policy.fields:
+        return None
+    if not policy.key or tx.exists(_IS_KEYLESS, job.id):
         return None
     return DebouncedCall(
         policy.key, policy.fields.get("called", 0), dict(_last_takers(tx, [policy.key])).get(policy.key)

@@ -52,7 +52,8 @@ def _first(tx: QueueTransaction, name: str, lowest_rank: int = _LOWEST_RANK) -> 
         permit = permits.read(tx, job_id)
         if permit and (permit.state, permit.awaited) == (permits.WOKEN, name):
             is_marked = rank >= _CLAIMED + _LOWEST_RANK
-            return _Entry(_CLAIMED * is_marked - rank, job_id, permit.token != pending_token, is_marked)
+            priority = _CLAIMED - rank if is_marked else -rank
+            return _Entry(priority, job_id, permit.token != pending_token, is_marked)
         tx.db.execute(_REMOVE, (tx.queue, name, rank, job_id))
     return None
 

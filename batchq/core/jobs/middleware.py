@@ -82,7 +82,9 @@ class Invocation(NamedTuple):
     def metadata(self) -> dict[str, Any]:
         """The job's metadata. For a batch handler, only the entries that are equal in all of its jobs."""
         first, *others = (metadata_of(job.claim) for job in self.jobs)
-        common = dict(item for item in first.items() if all(item in other.items() for other in others))
+        common = dict(first)
+        for other in others:
+            common = dict(item for item in common.items() if item in other.items())
         if others and (differing := set(first).union(*others) - common.keys()):
             return _CommonMetadata(common, differing, self.spec)
         return common

@@ -70,7 +70,9 @@ def _has_plain_twin(members: Sequence[Any]) -> bool:
     """Whether a union has a plain dict, or a plain list beside another list."""
     kinds = [get_origin(one) or one for one in members]
     plain = [kind for kind, one in zip(kinds, members, strict=True) if not mentions(one, is_beyond_json)]
-    return dict in plain or Mapping in plain or (list in plain and kinds.count(list) > 1)
+    has_plain_dict = dict in plain or Mapping in plain
+    has_rival_lists = list in plain and kinds.count(list) > 1
+    return has_plain_dict or has_rival_lists
 
 
 def _is_number(annotation: Any) -> bool:
