@@ -37,7 +37,8 @@ def stuck():
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_only_the_job_that_waits_for_a_lost_thread_is_reported(rig):
     rig.app(APP)
-    pool = rig.start("--preload", "--log-level", "warning", n=4)
+    # The first check waits until something else wakes the master.
+    pool = rig.start("--preload", "--log-level", "warning", "--sweep", "50ms", n=4)
     for wait in ("pipe", "process", "timed thread"):
         rig.until_started(rig.enqueue("healthy", wait))
     stuck = rig.enqueue("stuck")
