@@ -41,6 +41,7 @@ def record_callback(batch):
 """
 
 
+@pytest.mark.slow_variants("spool")
 @pytest.mark.process
 @pytest.mark.parametrize("kind", STORES)
 def test_batches_count_each_job_and_run_each_callback_once_despite_kills(

@@ -164,7 +164,8 @@ def finish(folder: Path) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("kills", [50, pytest.param(1000, marks=[pytest.mark.chaos, pytest.mark.timeout(3600)])])
+@pytest.mark.slow_variants("50")
+@pytest.mark.parametrize("kills", [15, 50, pytest.param(1000, marks=[pytest.mark.chaos, pytest.mark.timeout(3600)])])
 @pytest.mark.process
 def test_killed_processes_lose_nothing_and_finish_nothing_twice(tmp_path: Path, kills: int) -> None:
     SpoolStore(tmp_path / "s").close()
