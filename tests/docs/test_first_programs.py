@@ -275,11 +275,70 @@ def test_pool_refuses_a_connection_that_workers_would_share(project):
         assert "on_worker_start" in project.run("batchq start -n 2 --burst", code=2)
 
 
+WAL = """
+import gc, sqlite3, threading
+
+gc.disable()
+
+def connect():
+    db = sqlite3.connect("shop.db")
+    db.executescript("PRAGMA journal_mode = WAL; CREATE TABLE IF NOT EXISTS orders (id)")
+    return db
+"""
+
+
 def test_pool_refuses_a_sqlite_connection_in_wal_mode(project):
     """Workers do not inherit its locks, so a reload would truncate the database's shared memory under them."""
-    connect = "import sqlite3\ndb = sqlite3.connect('shop.db')\ndb.executescript('PRAGMA journal_mode = WAL')"
-    project.write("tasks.py", GREETING + connect)
-    assert "shop.db" in project.run("batchq start -n 2 --burst", code=2)
+    in_thread = "thread = threading.Thread(target=lambda: kept.append(connect()))\nthread.start()\nthread.join()"
+    project.write("tasks.py", GREETING + WAL + "kept = []\n" + in_thread)
+    refusal = project.run("batchq start -n 2 --burst", code=2)
+    assert "shop.db open in WAL mode" in refusal
+    assert "Close " in refusal
+
+
+def test_pool_accepts_sqlite_connections_that_hold_no_lock(project):
+    """One is garbage, one has not been used yet, and one is a spool's."""
+    connections = (
+        "connect()\ndb = sqlite3.connect('shop.db')\nother = App('spool:other')\nother.enqueue('greet', ['Ada'])"
+    )
+    project.write("tasks.py", GREETING + WAL + connections)
+    assert "started" in project.run("batchq start -n 2 --burst")
+
+
+#: Like the real cache, this stand-in connects when it is created, and again after `close`.
+DISKCACHE = """
+import sqlite3
+
+class Cache:
+    def __init__(self, path):
+        self.path, self.db = path, None
+        self.connection().executescript("PRAGMA journal_mode = WAL; CREATE TABLE IF NOT EXISTS counts (key)")
+
+    def connection(self):
+        self.db = self.db or sqlite3.connect(self.path, isolation_level=None)
+        return self.db
+
+    def close(self):
+        self.connection().close()
+        self.db = None
+
+    def incr(self, key):
+        self.connection().execute("INSERT INTO counts VALUES (?)", [key])
+
+    def __getitem__(self, key):
+        return self.connection().execute("SELECT count(*) FROM counts WHERE key = ?", [key]).fetchone()[0]
+"""
+
+
+def test_workers_use_a_diskcache_that_was_created_at_import(project):
+    (project.folder / "diskcache").mkdir()
+    project.write("diskcache/__init__.py", "from diskcache.core import Cache")
+    project.write("diskcache/core.py", DISKCACHE)
+    count = "import diskcache\ncache = diskcache.Cache('cache')\n@app.job\ndef count():\n    cache.incr('jobs')"
+    project.write("tasks.py", GREETING + count)
+    project.python("from tasks import count\nfor _ in range(20):\n    count.enqueue()")
+    project.run("batchq start -n 2 --burst")
+    assert project.python("from tasks import cache\nprint(cache['jobs'])") == ["20"]
 
 
 DJANGO_PROJECT = {
