@@ -1,5 +1,6 @@
 # Scales the Deployment in kubernetes.yaml with its backlog, down to zero. See docs/scaling.md.
 # Remove `replicas` from that Deployment, and replace `default` in the url below with your namespace.
+# Neither a job's deadline nor a task in Celery's own lists starts a pod.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:

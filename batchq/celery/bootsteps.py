@@ -1,4 +1,7 @@
-"""Runs the app's bootsteps, if they need nothing of Celery's worker apart from its timer."""
+"""Runs the app's bootsteps, if they need nothing of Celery's worker apart from its timer.
+
+A reload starts the steps again without stopping them.
+"""
 
 from __future__ import annotations
 

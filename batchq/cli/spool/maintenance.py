@@ -79,7 +79,7 @@ def vacuum(path: str | None, as_json: bool) -> None:
     """Shrink the database by reclaiming the space of finished jobs.
 
     This is rarely needed, because new jobs reuse that space. It blocks enqueues and claims, for a few seconds per
-    million jobs, and needs free disk space of twice the remaining data.
+    million jobs, and needs free disk space of twice the remaining data, partly in /var/tmp or SQLITE_TMPDIR.
 
     \b
     batchq spool vacuum

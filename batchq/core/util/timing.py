@@ -1,4 +1,7 @@
-"""Computes the ticks of a cron expression or an interval. Times are milliseconds since the epoch."""
+"""Computes the ticks of a cron expression or an interval. Times are milliseconds since the epoch.
+
+Versions of cronsim differ on expressions such as `9-9/2`, so all hosts need the same one.
+"""
 
 from __future__ import annotations
 
