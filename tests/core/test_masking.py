@@ -164,7 +164,7 @@ def test_scan_of_a_row_finds_exactly_the_secret_names(ending, suffix):
 
 def test_patterns_that_scan_every_job_start_with_a_literal():
     """A budget of lines cannot see the time that a pattern takes."""
-    patterns = masking._NAMES_IN_JSON, masking._QUERY_IN_JSON, masking._AUTHORIZATION_IN_JSON
+    patterns = masking._NAMES_IN_JSON, *masking._REQUESTS_IN_JSON.values()
     for one in (*masking._SECRET_KEYS.values(), *patterns):
         assert one.pattern[:3].strip(b'"').isalpha()
 
