@@ -17,6 +17,7 @@ from batchq.core.reporting.masking import (
     AFTER_SCHEME,
     MASK,
     QUERY,
+    REQUEST_KEYS,
     hide_arguments,
     is_secret_header,
     mask,
@@ -47,6 +48,8 @@ _CREDENTIAL = re.compile(
     re.MULTILINE | re.VERBOSE,
 )
 _URL_PART = re.compile(r"""[^\s;,="'<>/?&#:@]+""")
+#: Each level searches a part again, and a small part is masked as fast as it is searched.
+_PRUNED_DEPTH, _MIN_PRUNED_BYTES = 2, 300
 _PACK = f'{PACK_SUFFIX}"'.encode()
 
 
@@ -85,9 +88,12 @@ def _hidden_in_row(row: bytes, names: str) -> dict[str, str]:
 def _hidden_in_call(args: Sequence[Any], kwargs: Mapping[str, Any], names: str) -> dict[str, str]:
     """Return each spelling of each secret, with the text to show in its place."""
     try:
+        harmless: list[bytes] = []
+        args, kwargs = _pruned(list(args), harmless), _pruned(kwargs, harmless)
         shown = mask([mask_positional(args, names), kwargs])
-        differences = dict(_differences([list(args), kwargs], shown))
-        visible = repr(shown) if set(differences.values()) - {MASK} else ""
+        differences = dict(_differences([args, kwargs], shown))
+        has_masked_url = not set(differences.values()) <= {MASK}
+        visible = repr(shown) + b"".join(harmless).decode() if has_masked_url else ""
     except RecursionError:
         return {}
     hidden: dict[str, str] = {}
@@ -103,6 +109,32 @@ def _hidden_in_call(args: Sequence[Any], kwargs: Mapping[str, Any], names: str) 
             if len(part) >= MIN_SECRET:
                 hidden |= dict.fromkeys(spellings(part), MASK)
     return hidden
+
+
+def _pruned(values: Any, harmless: list[bytes], depth: int = _PRUNED_DEPTH) -> Any:
+    """Copy a list or a dict, but empty its large parts that have no secret, and add their JSON to `harmless`.
+
+    Searching such a part takes a fifth of the time of masking it.
+    """
+    is_list = isinstance(values, list)
+    copy = list(values) if is_list else dict(values)
+    for key, item in enumerate(values) if is_list else values.items():
+        if type(item) in (dict, list):
+            copy[key] = _pruned_part(key, item, harmless, depth)
+    return copy
+
+
+def _pruned_part(key: object, part: Any, harmless: list[bytes], depth: int) -> Any:
+    try:
+        data = orjson.dumps(part)
+    except TypeError:
+        return part
+    if len(data) < _MIN_PRUNED_BYTES or key in REQUEST_KEYS:
+        return part
+    if may_have_secrets(data, ""):
+        return _pruned(part, harmless, depth - 1) if depth else part
+    harmless.append(data)
+    return type(part)()
 
 
 def _hidden_in_urls(text: str, masked: str, visible: str) -> set[str]:
