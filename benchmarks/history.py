@@ -1,6 +1,7 @@
 """What does the history of attempts cost, and how fast is a search?
 
 Pools with and without history take turns. The size is sampled while a pool works, and the search is for the oldest run.
+Jobs with a password are compared with jobs that have the same text under an ordinary name.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import statistics
 import time
 from collections.abc import Callable
 
+import payloads
 import rig
 import work
 
@@ -61,6 +63,17 @@ def search_ms(url: str, jobs: int) -> float:
     return statistics.median(times)
 
 
+def measure_masking(args: argparse.Namespace, store: str, new_url: Callable[[], str]) -> None:
+    def cpu_us(handler: object, event: object) -> float:
+        run = rig.drained(new_url(), work.app, handler, args.jobs // 5, WORKERS, ("tulip-garden!", event))
+        return run.workers_us + run.redis_us
+
+    for size, event in (("100 bytes", rig.PAD), ("7 KB", payloads.push())):
+        pairs = [(cpu_us(work.with_note, event), cpu_us(work.with_password, event)) for _ in range(args.repeat)]
+        plain, masked = map(statistics.median, zip(*pairs, strict=True))
+        rig.row(store, f"{size} with a password", f"{masked:.1f} us of CPU per job", f"{plain:.1f} without")
+
+
 def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) -> None:
     pairs = [(drain(new_url(), args.jobs, "off"), drain(new_url(), args.jobs, "full")) for _ in range(args.repeat)]
     for level, runs in zip(("off", "full"), zip(*pairs, strict=True), strict=True):
@@ -71,6 +84,7 @@ def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) ->
     size, kept = largest_size(new_url(), 3 * args.jobs)
     rig.row(store, f"largest size, limit {LIMIT_MIB} MiB", f"{size / 2**20:.2f} MiB", f"{kept:,} runs")
     rig.row(store, f"search in {args.jobs:,} runs", f"{search_ms(new_url(), args.jobs):.0f} ms")
+    measure_masking(args, store, new_url)
 
 
 if __name__ == "__main__":

@@ -253,12 +253,12 @@ class Drained(NamedTuple):
     redis_us: float
 
 
-def drained(url: str, app: Any, call: Any, jobs: int, workers_: int) -> Drained:
+def drained(url: str, app: Any, call: Any, jobs: int, workers_: int, rest: tuple[Any, ...] = (PAD,)) -> Drained:
     """Fills the queue while it is paused and all workers wait; counts from its resume to the last completion."""
     app.configure({"url": url})
     store, is_redis = app.store, url.startswith("redis:")
     store.pause("default")
-    call.enqueue_many((n, PAD) for n in range(jobs))
+    call.enqueue_many((n, *rest) for n in range(jobs))
     with workers(url, workers_, app) as master:
         pool = [master, *master.children()]
         began, used, served = time.perf_counter(), sum(map(cpu_s, pool)), redis_cpu_s(url) if is_redis else 0.0

@@ -21,6 +21,16 @@ def noop(n: int, pad: str) -> None:
     """Nothing."""
 
 
+@app.job
+def with_note(n: int, note: str, event: object) -> None:
+    """Do nothing."""
+
+
+@app.job
+def with_password(n: int, password: str, event: object) -> None:
+    """Do nothing with an argument that the history masks."""
+
+
 #: Seconds until the second attempt of the next two.
 AGAIN_S = float(os.environ.get("BATCHQ__AGAIN_S", "3600"))
 
