@@ -193,9 +193,9 @@ def test_detached_grandchild_inherits_no_descriptor_of_the_pool(rig: Rig) -> Non
         # Until then it opens and closes libraries and locales.
         rig.until(lambda: psutil.Process(grandchild).status() == psutil.STATUS_SLEEPING, "it sleeps")
         held = [os.readlink(f"/proc/{grandchild}/fd/{fd}") for fd in os.listdir(f"/proc/{grandchild}/fd")]
-        mine = [
-            name for name in held if re.match(r"socket:|pipe:|anon_inode|.*(pool\.pid|\.lock|queue\.db|gate)", name)
-        ]
+        # Only a file's own name counts, because the temporary folder may have any name.
+        pattern = r"socket:|pipe:|anon_inode|.*(pool\.pid|\.lock|queue\.db|gate)[^/]*$"
+        mine = [name for name in held if re.match(pattern, name)]
         assert not mine, held
         assert pool.stop() == 0
         second = rig.start("--pid-file", pid_file, n=1)
