@@ -58,3 +58,18 @@ def test_large_job_hides_its_password_in_other_arguments_and_after_the_handler_h
         jobs.run_for("1s")
         [run] = app.runs()
     assert (run.args[:2], run.result) == ([{"password": "***"}, "it is '***'"], "used ***")
+
+
+@pytest.mark.parametrize("password", ["tulip-garden", ""])
+def test_key_in_a_quoted_connection_error_is_removed_from_the_result(password):
+    app = App("memory:")
+
+    @app.job(result=True)
+    def report(account, errors):
+        return errors[0].rpartition("=")[2]
+
+    with app.testing() as jobs:
+        report.enqueue({"password": password}, ["Max retries exceeded with url: /v1/items?key=moss-garden"] * 10)
+        jobs.run_for("1s")
+        [run] = app.runs()
+    assert run.result == "***"
