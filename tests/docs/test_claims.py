@@ -52,7 +52,7 @@ CLAIMS = {
         ],
         "A job waits for its Django transaction": [DJANGO],
         "or for a SQLAlchemy session that has changes": [SQLALCHEMY],
-        "Workers never share a connection": [
+        "Workers never share a network connection": [
             FIRST + "test_pool_refuses_a_connection_that_workers_would_share",
             FIRST + "test_pool_refuses_a_sqlite_connection_in_wal_mode",
             "integrations/test_forking.py::test_no_two_processes_share_a_database_connection",
