@@ -164,5 +164,5 @@ if __name__ == "__main__":
         steady=rig.Option(10.0, 0.1, "SECONDS", "how long jobs arrive at each rate"),
         idle=rig.Option(20.0, 0.1, "SECONDS", "how long the pool is idle"),
         baseline=rig.Option("", "", "PYTHON", "also measure the batchq that this interpreter has"),
-        peers=rig.Option(["mayu"], [], "mayu", "also measure mayu, which needs Python 3.13"),
+        peers=rig.Option(["mayu"], [], "mayu", "also measure mayu"),
     )

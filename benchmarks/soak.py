@@ -253,7 +253,7 @@ class Soak:
             for line in (self.folder / f"{name}.log").read_text().splitlines():
                 try:
                     events[json.loads(line)["event"]] += 1
-                except (ValueError, KeyError, TypeError):
+                except ValueError, KeyError, TypeError:
                     events["other lines"] += 1
         rig.row(self.store, "warnings and errors", ", ".join(f"{n:,} {e}" for e, n in events.most_common()) or "0")
 

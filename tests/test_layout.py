@@ -50,7 +50,7 @@ def used_names(path):
 
 @pytest.mark.gate
 def test_signatures_and_annotations_are_read_in_few_places():
-    """On Python 3.14, these raise NameError for a type that is imported only for type checkers."""
+    """These raise NameError for a type that is imported only for type checkers."""
     readers = {
         "inspect.signature": {"core/values/arity.py"},
         "inspect.Signature.from_callable": set(),

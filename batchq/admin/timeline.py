@@ -66,7 +66,7 @@ class Timeline(NamedTuple):
             until_ms = None
         try:
             value, error = (None, self._error(step.value)) if step.state == "failed" else (self._value(step), "")
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             value, error = None, UNREADABLE
         kind, state = step.key.kind, step.state
         return StepRow(position, step.label, kind, state, step.started_ms, ended_ms, until_ms, value, error)

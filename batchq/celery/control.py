@@ -161,7 +161,7 @@ class Commands(Inspection):
 def _signal_name(signal: Any) -> str:
     try:
         return Signals(platforms.signals.signum(signal)).name
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise ConfigError(f"The tasks are revoked but not terminated, because {signal!r:.50} is no signal.") from None
 
 

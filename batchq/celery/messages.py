@@ -91,7 +91,7 @@ def _parse_body(body: str | bytes) -> list[Any] | None:
         parts = orjson.loads(body)
         # This checks the depth. The extra lists leave room for the levels that a job adds around these values.
         orjson.dumps([[[parts]]])
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     if type(parts) is not list or list(map(type, parts)) != [list, dict, dict]:
         return None

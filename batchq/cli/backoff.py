@@ -183,7 +183,7 @@ def _is_ascii_only() -> bool:
     """Return whether stdout cannot encode block characters."""
     try:
         "█▒".encode(getattr(sys.stdout, "encoding", None) or "ascii")
-    except (UnicodeEncodeError, LookupError):
+    except UnicodeEncodeError, LookupError:
         return True
     return False
 

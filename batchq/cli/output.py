@@ -260,5 +260,5 @@ def when(ms: int) -> str:
     """Format a time in this machine's time zone, with its UTC offset."""
     try:
         return datetime.fromtimestamp(ms / 1000).astimezone().isoformat(sep=" ", timespec="milliseconds")
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{ms} ms"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from itertools import islice
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol
 
 from batchq.client.producer import Producer
 
@@ -18,13 +18,9 @@ class _Client(Protocol):
     def _producer(self) -> Producer: ...
 
 
-S = TypeVar("S", bound=_Client)
-P = ParamSpec("P")
-R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., Any])
-
-
-def async_form(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Coroutine[Any, Any, R]]:
+def async_form[S: _Client, **P, R](
+    method: Callable[Concatenate[S, P], R],
+) -> Callable[Concatenate[S, P], Coroutine[Any, Any, R]]:
     """Return a coroutine method that runs `method` in a thread. It is for calls that end in a few round trips."""
 
     async def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -33,7 +29,9 @@ def async_form(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S
     return _named(call, method)
 
 
-def async_iterator(method: Callable[Concatenate[S, P], Iterator[R]]) -> Callable[Concatenate[S, P], AsyncIterator[R]]:
+def async_iterator[S: _Client, **P, R](
+    method: Callable[Concatenate[S, P], Iterator[R]],
+) -> Callable[Concatenate[S, P], AsyncIterator[R]]:
     """Return a method for `async for`, which reads the iterator of `method` in a thread."""
 
     async def iterate(self: S, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[R]:
@@ -45,7 +43,7 @@ def async_iterator(method: Callable[Concatenate[S, P], Iterator[R]]) -> Callable
     return _named(iterate, method)
 
 
-def _named(function: F, method: Callable[..., Any]) -> F:
+def _named[F: Callable[..., Any]](function: F, method: Callable[..., Any]) -> F:
     functools.update_wrapper(function, method)
     function.__name__ = f"a{method.__name__}"
     function.__doc__ = f"The async form of `{method.__name__}`."

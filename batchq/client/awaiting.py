@@ -14,9 +14,7 @@ import warnings
 from collections.abc import Callable, Generator
 from opcode import opmap
 from types import FrameType
-from typing import Any, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, cast
 
 _ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _GET_AWAITABLE = bytes([opmap["GET_AWAITABLE"]])
@@ -24,7 +22,7 @@ _GET_AWAITABLE = bytes([opmap["GET_AWAITABLE"]])
 _LOOK_AHEAD_BYTES = 32
 
 
-def warns_if_awaited(function: F) -> F:
+def warns_if_awaited[F: Callable[..., Any]](function: F) -> F:
     """Wrap a blocking enqueue function, so that its result can be awaited."""
     name = function.__name__
     remedy = "Remove `await`." if name == "enqueue_on_commit" else f"Use `await a{name}(...)`."

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from itertools import chain, compress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from batchq.client import uncommitted, waiting
 from batchq.client.producer import Producer, SendResult, current_batch
@@ -17,8 +17,6 @@ from batchq.client.waiting import Release, WaitingJob
 from batchq.core.handlers.options import JobOptions
 from batchq.errors import QueueFull, StoreError
 from batchq.job import IdempotencyKey, NewJob
-
-R = TypeVar("R")
 
 
 class Deferred:
@@ -88,7 +86,7 @@ class Receipt:
         return self.created
 
 
-class DeferredCall(Deferred, Generic[R]):
+class DeferredCall[R](Deferred):
     """Serialized jobs that one call of the store will carry: a single job, or a page of a bulk enqueue."""
 
     #: Whether the caller has asked for an outbox, in which the jobs wait while their queue is full.
@@ -220,7 +218,7 @@ def send_all(work: Iterable[Deferred], send: Callable[[Any], object] = lambda on
         raise errors[0]
 
 
-class _DeferredRef(JobRef[R]):
+class _DeferredRef[R](JobRef[R]):
     """Its answers come from a receipt."""
 
     __slots__ = ("_receipt",)

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 from weakref import ref
 
 from batchq.client.producer import Producer
@@ -18,8 +18,6 @@ from batchq.errors import ConfigError
 
 if TYPE_CHECKING:
     from batchq.client.deferred import Deferred, DeferredAction
-
-T = TypeVar("T")
 
 
 class Transaction(Protocol):
@@ -101,7 +99,7 @@ def refuse_import() -> None:
         )
 
 
-async def arun(producer: Producer, call: Callable[[], T]) -> T:
+async def arun[T](producer: Producer, call: Callable[[], T]) -> T:
     """Like `Producer.arun`, for a call that looks for the caller's transaction."""
     if await is_in_owners_thread():
         return await in_owners_thread(call)

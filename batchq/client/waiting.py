@@ -5,13 +5,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from batchq.client.producer import Producer
 from batchq.errors import ConfigError
-
-T = TypeVar("T")
 
 #: Sends the jobs of a transaction before its end if that is harmless, and returns whether it has.
 Release = Callable[[], bool]
@@ -63,7 +60,7 @@ def send_early(release: Release | None, what: str) -> None:
         raise too_early(what)
 
 
-async def in_owners_thread(call: Callable[[], T]) -> T:
+async def in_owners_thread[T](call: Callable[[], T]) -> T:
     """Make a call where `async_to_sync` has started this code, because a Django transaction belongs to that thread."""
     if (module := sys.modules.get("asgiref.sync")) is None:
         return call()

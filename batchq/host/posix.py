@@ -95,7 +95,7 @@ def user_name() -> str:
 
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return str(os.getuid())
 
 

@@ -14,11 +14,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from ctypes import wintypes
 from threading import Thread
-from typing import TypeVar
 
 assert sys.platform == "win32"
 
-_T = TypeVar("_T")
 
 #: Virus scanners and indexers open each new file for a moment. These pauses add up to about two seconds.
 _PAUSES_S = (0.001, 0.005, 0.02, 0.05, 0.1, 0.3, 0.5, 1.0)
@@ -30,7 +28,7 @@ _move_file.argtypes = (wintypes.LPCWSTR, wintypes.LPCWSTR, wintypes.DWORD)
 _move_file.restype = wintypes.BOOL
 
 
-def _retry_while_held(call: Callable[[], _T], path: str) -> _T:
+def _retry_while_held[T](call: Callable[[], T], path: str) -> T:
     """Retry a call for a short time while it raises PermissionError.
 
     A file that another program holds causes the same error as a missing permission.
@@ -145,8 +143,8 @@ def host_name() -> str:
 def user_name() -> str:
     try:
         return getpass.getuser()
-    except (ImportError, OSError):
-        # The environment has no USERNAME. Before Python 3.13, `getuser` then tries to import `pwd`.
+    except OSError:
+        # The environment has no USERNAME.
         return "unknown"
 
 

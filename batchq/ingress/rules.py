@@ -78,7 +78,7 @@ def _look_up(rule: str, headers: Mapping[str, str], body: bytes) -> object:
         value = orjson.loads(body)
         for key in rule.removeprefix("json:").split("."):
             value = value[int(key) if isinstance(value, list) else key]
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return None
     return value
 

@@ -29,7 +29,7 @@ class _Finder:
         if name not in self.callbacks:
             return None
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            # Python 3.11 still accepts finders that have only `find_module`.
+            # Python skips an old finder that has only `find_module`.
             if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)) is not None:
                 spec.loader = _Loader(spec.loader, self.callbacks[name])  # type: ignore[assignment]
                 return spec

@@ -212,7 +212,7 @@ def signal_group(pid: int, number: int) -> None:
     """Signal a worker and the processes that its handlers started."""
     try:
         os.killpg(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         # The child does not lead a group yet. macOS raises PermissionError for a group of zombies.
         signal_one(pid, number)
 

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from batchq.core.formats.schedule import DIRECTORY
 from batchq.core.storage.store import Store
 from batchq.errors import QueueUnavailable
-
-T = TypeVar("T")
 
 #: Two keys of `SharedLists.unread`.
 POOLS, QUEUES = "the list of pools", "the list of queues"
@@ -59,7 +57,7 @@ class SharedLists:
             raise self.unread[QUEUES]
         return sorted(self._known)
 
-    def _read(self, what: str, read: Callable[[], T]) -> T | None:
+    def _read[T](self, what: str, read: Callable[[], T]) -> T | None:
         try:
             return read()
         except QueueUnavailable as error:

@@ -87,18 +87,11 @@ def reap_child(before: Callable[[int], None]) -> Ended | None:
     `before(pid)` is called while the child is still a zombie, so its pid and process group id cannot have been reused.
     """
     try:
-        if sys.platform != "darwin" or sys.version_info >= (3, 13):
-            found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            if found is None:
-                return None
-            before(found.si_pid)
-            pid, status, usage = os.wait4(found.si_pid, 0)
-        else:
-            # macOS has no os.waitid before Python 3.13. Pids are sequential, so this one will not be reused soon.
-            pid, status, usage = os.wait4(-1, os.WNOHANG)
-            if pid == 0:
-                return None
-            before(pid)
+        found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if found is None:
+            return None
+        before(found.si_pid)
+        pid, status, usage = os.wait4(found.si_pid, 0)
         # Linux counts KiB, macOS bytes.
         peak = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
         return Ended(pid, os.waitstatus_to_exitcode(status), peak)

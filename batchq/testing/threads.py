@@ -15,11 +15,9 @@ from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from batchq.integrations import django
-
-T = TypeVar("T")
 
 #: How long an interrupted call waits for the handler to clean up.
 CLEANUP_S = 5.0
@@ -88,9 +86,9 @@ class Threads:
         self._private = asyncio.Runner(loop_factory=asyncio.new_event_loop)
         self._in_use: set[asyncio.AbstractEventLoop] = set()
         self._lock = threading.Lock()
-        self._finalizer: AsyncGenerator[None, None] | None = None
+        self._finalizer: AsyncGenerator[None] | None = None
 
-    async def acall(self, call: Callable[[], T]) -> T:
+    async def acall[T](self, call: Callable[[], T]) -> T:
         """Run harness code in a helper thread. Cancelling the caller cancels the handler."""
         waiter = _Waiter(asyncio.get_running_loop())
 
@@ -110,7 +108,7 @@ class Threads:
             raise
         return outcome.result()
 
-    def call(self, function: Callable[[], T], *, is_async: bool = False) -> T:
+    def call[T](self, function: Callable[[], T], *, is_async: bool = False) -> T:
         """Call the application's code. `is_async` means that the function does its work in `wait_for`."""
         waiter = _waiter.get()
         if waiter is None or waiter.helper is not threading.current_thread():
@@ -127,7 +125,7 @@ class Threads:
         waiter.loop.call_soon_threadsafe(_settle, outcome, partial(_without_loop, function))
         return outcome.result()
 
-    def _call_in_django_thread(self, function: Callable[[], T]) -> T:
+    def _call_in_django_thread[T](self, function: Callable[[], T]) -> T:
         async def run() -> T:
             _waiter.set(_Waiter(asyncio.get_running_loop()))
             return await in_django_thread()
@@ -136,7 +134,7 @@ class Threads:
         result: T = self._run(run(), self._free_loop() or self.hook_loop)
         return result
 
-    def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def wait_for[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine of the application, on the start hooks' loop if that is possible."""
         loop = self.hook_loop
         if loop is not None and loop is not self._free_loop() and loop.is_running():
@@ -177,7 +175,7 @@ class Threads:
         loop = self.hook_loop = asyncio.get_running_loop()
 
         # A loop closes its suspended async generators when it shuts down, and offers no other such hook.
-        async def finalizer() -> AsyncGenerator[None, None]:
+        async def finalizer() -> AsyncGenerator[None]:
             try:
                 yield
             finally:
@@ -225,12 +223,12 @@ def _drive(task: _Task) -> None:
     _outside_loop(task.run_loop)
 
 
-def _outside_loop(call: Callable[[], T]) -> T:
+def _outside_loop[T](call: Callable[[], T]) -> T:
     """Call a function that runs an event loop. Loops cannot be nested, so it may need another thread."""
     return call() if asyncio._get_running_loop() is None else _in_thread(call).result()
 
 
-def _without_loop(function: Callable[[], T]) -> T:
+def _without_loop[T](function: Callable[[], T]) -> T:
     """Hide this thread's loop, because a plain handler in a worker sees none and may call `asyncio.run`."""
     loop = asyncio.get_running_loop()
     _waiter.set(None)
@@ -241,14 +239,14 @@ def _without_loop(function: Callable[[], T]) -> T:
         asyncio._set_running_loop(loop)
 
 
-def _in_thread(call: Callable[[], T]) -> Future[T]:
+def _in_thread[T](call: Callable[[], T]) -> Future[T]:
     """Use a daemon thread, so that a handler that hangs cannot keep the test process alive."""
     outcome: Future[T] = Future()
     threading.Thread(target=copy_context().run, args=(_settle, outcome, call), name="batchq-test", daemon=True).start()
     return outcome
 
 
-def _settle(outcome: Future[T], call: Callable[[], T]) -> None:
+def _settle[T](outcome: Future[T], call: Callable[[], T]) -> None:
     try:
         outcome.set_result(call())
     except BaseException as error:  # noqa: BLE001 - raised in the thread that waits

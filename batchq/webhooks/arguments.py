@@ -30,7 +30,7 @@ class DeliveryTypes(ArgumentTypes):
             args, kwargs = ((args[0], text), kwargs) if len(args) > 1 else (args, {**kwargs, "body": text})
         try:
             return self._pack_annotated(args, kwargs)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             args, kwargs = _plain_json([*args]), _plain_json({**kwargs})
         if isinstance(event_id := kwargs.get("event_id"), UUID):
             kwargs = {**kwargs, "event_id": str(event_id)}

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def new_loop(*, use_uvloop: bool) -> asyncio.AbstractEventLoop:
@@ -23,9 +20,9 @@ def new_loop(*, use_uvloop: bool) -> asyncio.AbstractEventLoop:
     return asyncio.new_event_loop()
 
 
-def start_task(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+def start_task[T](loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
     """Create a task. If possible, it runs at once until it first waits, so it may be done when this returns."""
     # An application's task factory, such as Sentry's, must see every task.
-    if sys.version_info >= (3, 12) and loop.get_task_factory() is None:
+    if loop.get_task_factory() is None:
         return asyncio.Task(coroutine, loop=loop, name=name, eager_start=True)
     return loop.create_task(coroutine, name=name)

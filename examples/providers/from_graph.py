@@ -16,7 +16,7 @@ from batchq.ingress import Accept, Request
 def receive(request: Request, secrets: tuple[str, ...]) -> Accept | None:
     try:
         states = [notification["clientState"].encode() for notification in json.loads(request.body)["value"]]
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+    except AttributeError, KeyError, RecursionError, TypeError, ValueError:
         return None
     known = [any(hmac.compare_digest(state, secret.encode()) for secret in secrets) for state in states]
     # Two changes of one resource can have the same body, so no request is dropped as a repeat.

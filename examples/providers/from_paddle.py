@@ -14,6 +14,6 @@ verifier = Verifier(maximum_variance=300)
 def receive(request: Request, secrets: tuple[str, ...]) -> Accept | None:
     try:
         is_valid = any(verifier.verify(request, Secret(secret)) for secret in secrets)
-    except (TypeError, ValueError):  # The signature or the body is malformed.
+    except TypeError, ValueError:  # The signature or the body is malformed.
         return None
     return Accept(json.loads(request.body)["event_id"], Response()) if is_valid else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from batchq.core.formats.record import MAX_INTEGER
 from batchq.core.formats.states import ResultCode
@@ -14,8 +14,6 @@ from batchq.spool.engine import damage, finish, limiter, outcomes, permits, reco
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.outcomes import Parked, Superseded, Unsuccessful
 from batchq.spool.engine.records import JobColumns, JobRecord
-
-Job = TypeVar("Job", bound=JobColumns)
 
 
 class _Unfinished(NamedTuple):
@@ -28,7 +26,7 @@ class _Unfinished(NamedTuple):
     is_behind_circuit: bool = False
 
 
-def _verify(held: Iterable[Job], claims: Iterable[Claim]) -> list[Job | None]:
+def _verify[Job: JobColumns](held: Iterable[Job], claims: Iterable[Claim]) -> list[Job | None]:
     """Return the job of each claim, or None unless the worker holds it under the newest fencing token."""
     current = {(job.id, job.attempts): job for job in held}
     return [current.pop((claim.id, claim.token), None) for claim in claims]

@@ -1,12 +1,10 @@
-"""Annotations that name a type which is imported only for type checkers. Python 3.14 needs no quotes for them."""
-
-import sys
+"""Annotations that name a type which is imported only for type checkers."""
 
 import pytest
 
 from tests.support.program import Program
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")]
+pytestmark = pytest.mark.process
 
 TASKS = """
 from dataclasses import dataclass

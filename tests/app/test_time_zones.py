@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -17,7 +17,6 @@ from batchq.job import NewJob
 BERLIN = ZoneInfo("Europe/Berlin")
 MEETING = datetime(2030, 3, 28, 9, tzinfo=BERLIN)
 ELSEWHERE = datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/London"))
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +34,7 @@ class Pair(NamedTuple):
     room: int
 
 
-class Booking(pydantic.BaseModel, Generic[T], frozen=True):
+class Booking[T](pydantic.BaseModel, frozen=True):
     start: T
     note: str = ""
 

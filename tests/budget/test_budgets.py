@@ -14,7 +14,7 @@ pytestmark = pytest.mark.process
 
 # Per job or step: executed lines of batchq, system calls and SQL statements, Redis commands including those in scripts,
 # and bytes sent to Redis. Last, the total of scripts that a worker links after the fork. Each budget is about 5% above
-# the value on Linux with Python 3.11, which executes the most lines. A commit that raises one must say why.
+# the value on Linux with Python 3.14. A commit that raises one must say why.
 # The budgets of lines are only upper limits, with a margin of 25%, so that a refactoring need not change them.
 COLUMNS = ("lines", "system", "commands", "bytes", "linked")
 # fmt: off
@@ -41,7 +41,7 @@ BUDGETS = {
 # fmt: on
 MARGIN, MAX_MARGIN = 1.05, 1.12
 IS_LINUX = sys.platform == "linux"
-IS_REFERENCE = IS_LINUX and sys.version_info[:2] == (3, 11)
+IS_REFERENCE = IS_LINUX and sys.version_info[:2] == (3, 14)
 
 
 @pytest.fixture(params=flavours())

@@ -52,7 +52,7 @@ def book(label, fault=None):
         if fault == "decline":
             job.step("deposit", decline, f"{label}-deposit")
         job.wait_for("confirmation")
-    except (JobCancelled, Declined):
+    except JobCancelled, Declined:
         job.step("refund", act, f"{label}-refund")
         if fault in ("wait", "decline"):
             job.wait_for("refunded")

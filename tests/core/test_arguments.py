@@ -163,7 +163,7 @@ def test_cyclic_value_is_refused(app):
 
 def test_variadic_parameters_are_converted_despite_an_unresolvable_annotation(app):
     @app.job(result=True, limit=1, key=lambda first, day, **ids: day.year)
-    def work(first: "Missing", *days: date, **ids: UUID):  # noqa: F821
+    def work(first: Missing, *days: date, **ids: UUID):  # noqa: F821
         return [first, days[0].year, ids["user"].int]
 
     assert work.enqueue(1, DAY, user=UUID(int=2)).result(0) == [1, 2030, 2]
@@ -239,7 +239,7 @@ class Patch(BaseModel, frozen=True):
     name: str | None = None
     email: str | None = None
     key: UUID = Field(default_factory=uuid4)
-    parent: "Patch | None" = None
+    parent: Patch | None = None
 
 
 @dataclass

@@ -43,7 +43,7 @@ def run_world(world, report_progress=lambda: None):
     try:
         world.run(report_progress)
         assert not world.broken, "\n".join(f"{promise}: {description}" for promise, description in world.broken)
-    except (Exception, pytest.fail.Exception):
+    except Exception, pytest.fail.Exception:
         print(*world.trace, sep="\n")
         raise
     finally:

@@ -550,7 +550,6 @@ def test_jobs_of_a_killed_scripts_map_are_deleted(rig):
     assert not any(rig.stats().counts.values())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="Python warns about a fork with threads since 3.12")
 @on_spool
 def test_own_threads_cause_no_warning_about_the_fork(rig):
     source = """

@@ -51,8 +51,7 @@ import fcntl, os, sys
 # These look at the system when they are imported.
 import ctypes, psutil, selectors, subprocess
 
-lacks = ["fdatasync", "memfd_create", "posix_fallocate", "sched_getaffinity"]
-for name in lacks + ["waitid"] * (sys.version_info < (3, 13)):
+for name in "fdatasync", "memfd_create", "posix_fallocate", "sched_getaffinity":
     delattr(os, name)
 fcntl.F_FULLFSYNC = 51
 _fcntl = fcntl.fcntl

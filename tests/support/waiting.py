@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
-
-T = TypeVar("T")
 
 #: A wait that takes longer than this is considered to hang.
 DEADLINE_S = 60.0
 
 
-def until(condition: Callable[[], T], what: str, within: float = DEADLINE_S) -> T:
+def until[T](condition: Callable[[], T], what: str, within: float = DEADLINE_S) -> T:
     """Return the first true result of the condition. Raise AssertionError after `within` seconds."""
     deadline = time.monotonic() + within
     while True:

@@ -56,7 +56,7 @@ def test_titles_name_state_and_job(redis_rig: Rig) -> None:
 @pytest.mark.process
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux takes a process's name from its title")
 def test_title_leaves_the_thread_count_where_python_reads_it():
-    """Python 3.12 and later split this file at spaces, and warn at a fork if the 20th field is above 1."""
+    """Python splits this file at spaces, and warns at a fork if the 20th field is above 1."""
     code = """
 from batchq.system.titles import Title
 Title("master of shop").say("running")

@@ -140,7 +140,7 @@ def _uncallable_hook(kind: str, hook: Callable[..., object], arguments: Sequence
     try:
         # A decorator may supply arguments, so only the outermost function counts.
         signature = signature_of(hook, follow_wrapped=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # Some built-in functions have no signature.
         return
     try:

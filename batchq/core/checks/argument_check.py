@@ -38,7 +38,7 @@ def check_new_call(registry: Registry, name: str, args: Sequence[Any], kwargs: M
     """Raise TypeError or ValueError if the JSON arguments of a new job do not fit its handler."""
     try:
         as_received(registry, name, args, kwargs)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise
     except Exception:  # noqa: BLE001 - the validator may need what only a worker has
         return

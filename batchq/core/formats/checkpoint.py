@@ -54,7 +54,7 @@ def parse_logs(record: bytes, enqueued_ms: int, token: int) -> tuple[str, ...]:
         fields = orjson.loads(data)
         is_own = int(head.split()[1]) == token and fields["t"] == enqueued_ms
         return tuple(map(str, fields["logs"])) if is_own else ()
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return ()
 
 

@@ -35,7 +35,7 @@ def try_pack(value: Any) -> bytes | None:
     try:
         data = orjson.dumps(value, option=_OPTIONS)
         return data if orjson.loads(data) == value else None
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return None
 
 

@@ -182,7 +182,7 @@ def parse_record(data: bytes) -> ScheduleRecord | None:
         fields = _OPTIONAL | orjson.loads(data)
         fields["workflows"] = tuple(map(str, fields["workflows"]))
         record = ScheduleRecord._make(map(fields.__getitem__, ScheduleRecord._fields))
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None
     if list(map(type, record)) != _TYPES or abs(record.priority) > PRIORITY_MAX:
         return None

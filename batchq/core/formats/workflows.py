@@ -53,7 +53,7 @@ def is_running(storage: WorkflowStore, queue: str, workflow_id: str) -> bool:
     [[header]] = storage.read(queue, [(workflow_id, [HEADER])])
     try:
         return bool(orjson.loads(header)["state"] == "running")
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return False
 
 

@@ -236,7 +236,7 @@ def may_contain(job: Outline, row: bytes, text: str) -> bool:
     try:
         # A row can spell the same JSON differently, as it does with the braces in a group's name.
         fields = orjson.dumps(orjson.loads(row)).decode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True
     return _finder(text)((job.id, job.job, job.batch, job.failure), fields)
 

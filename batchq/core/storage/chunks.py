@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TypeVar
 
 from batchq.core.storage.store import MAX_BYTES, MAX_JOBS, MAX_KEYED_BYTES
 from batchq.job import NewJob
-
-T = TypeVar("T")
 
 #: More than `with_call_time` adds to a row.
 _CALL_TIME_BYTES = 32
@@ -41,7 +38,7 @@ def takes_several_calls(ids: Sequence[str]) -> bool:
     return len(list(islice(chunked(ids, len), 2))) > 1
 
 
-def chunked(
+def chunked[T](
     items: Iterable[T],
     size_of: Callable[[T], int],
     max_items: int = MAX_JOBS,

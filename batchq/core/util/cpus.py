@@ -37,6 +37,6 @@ def _read_quota(folder: Path, *files: str) -> int | None:
     """
     try:
         quota, period = (int(word) for file in files for word in (folder / file).read_text().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return math.ceil(quota / period) if quota > 0 and period > 0 else None

@@ -34,6 +34,6 @@ def retry_after_s(text: str | None, now: datetime) -> float | None:
         return min(float(text), 999_999_999)
     try:
         at = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return max(0.0, ((at if at.tzinfo else at.replace(tzinfo=UTC)) - now).total_seconds())

@@ -11,16 +11,15 @@ import threading
 from collections.abc import Callable
 from enum import IntEnum
 from types import MethodType
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import finalize, ref
 
 from batchq.host import IS_WINDOWS
 
-T = TypeVar("T")
 Hook = Callable[[], object]
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that each process creates for itself on first use.
 
     Threads that race may each call `create`, but all get the same value. `discard` is called once in a child, with the

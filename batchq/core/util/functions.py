@@ -5,11 +5,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from batchq.errors import ConfigError
-
-T = TypeVar("T")
 
 
 def _any_layer(function: object, test: Callable[[object], bool]) -> bool:
@@ -42,7 +40,7 @@ def check_sync(function: Any, name: str) -> None:
         raise ConfigError(f"{name} must not be async, because it cannot be awaited. Use a synchronous function.")
 
 
-def sync_result(result: T, name: str) -> T:
+def sync_result[T](result: T, name: str) -> T:
     """Return the result of a function that passed `check_sync`. Raises ConfigError if it hid an async one."""
     if result is not None and inspect.iscoroutine(result):
         result.close()

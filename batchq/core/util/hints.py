@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from batchq.host import POOL_PLACE
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 #: Follows advice to change a handler, because running workers keep their code.
 THEN_RELOAD = f"After changing the handler, run `batchq reload`{POOL_PLACE} if a pool is running."
@@ -122,7 +120,7 @@ def missing_attribute(owner: object, attribute: str, hints: Mapping[str, str], n
     raise AttributeError(message, name=attribute, obj=None)
 
 
-def explains_keywords(function: F) -> F:
+def explains_keywords[F: Callable[..., Any]](function: F) -> F:
     """Add the batchq equivalent or the closest name to the TypeError for an unknown keyword argument."""
     code = function.__code__
     known = frozenset(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
@@ -139,7 +137,7 @@ def explains_keywords(function: F) -> F:
     return cast("F", checked)
 
 
-def refuses_arguments(remedy: str) -> Callable[[F], F]:
+def refuses_arguments[F: Callable[..., Any]](remedy: str) -> Callable[[F], F]:
     """Add a remedy to the TypeError of a method that takes no arguments."""
 
     def decorate(method: F) -> F:

@@ -93,7 +93,7 @@ def zone_of(name: str) -> tzinfo:
 
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError, TypeError):
+    except KeyError, ValueError, OSError, TypeError:
         raise ConfigError(
             f"unknown time zone {name!r:.100}. Use an IANA name such as 'Europe/Berlin'. "
             "If the name is correct, upgrade the tzdata package."

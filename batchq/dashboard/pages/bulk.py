@@ -113,7 +113,7 @@ def _masked(record: ImportRecord, header: list[str], row: list[str]) -> list[str
         shown = mask({column: value})[column]
         return mask_passwords(cell if shown == value else to_cell(shown))
 
-    return list(map(mask_cell, chain(header, repeat("")), row))
+    return list(map(mask_cell, chain(header, repeat("")), row, strict=False))
 
 
 def failed_rows(context: Context, *, as_xlsx: bool) -> bytes:

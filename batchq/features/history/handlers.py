@@ -47,7 +47,7 @@ def _parse(stored: bytes) -> tuple[int, dict[str, Release]]:
             name: Release(int(started_ms), {handler: _cells(cells) for handler, cells in handlers.items()})
             for name, (started_ms, handlers) in releases.items()
         }
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return 0, {}
 
 

@@ -12,11 +12,9 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
 from contextlib import closing
 from contextvars import Context
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from batchq.features.outbox.table import OutboxTable, StoredCall
-
-T = TypeVar("T")
 
 #: How long a query on a new connection may take.
 TIMEOUT_S = 10.0
@@ -102,7 +100,7 @@ class LocatedTable(OutboxTable):
             )
         return Location()
 
-    def on_new_connection(self, query: Callable[[LocatedTable], T]) -> T:
+    def on_new_connection[T](self, query: Callable[[LocatedTable], T]) -> T:
         return result_of(start_query(self, query), TIMEOUT_S)
 
     def may_have(self, call_key: str) -> bool:
@@ -124,7 +122,7 @@ class LocatedTable(OutboxTable):
             raise
 
 
-def start_query(table: LocatedTable, query: Callable[[LocatedTable], T]) -> Future[T]:
+def start_query[T](table: LocatedTable, query: Callable[[LocatedTable], T]) -> Future[T]:
     """Run a query on a new connection, in a thread that has none of the caller's state, such as its tenant."""
     future: Future[T] = Future()
 
@@ -142,7 +140,7 @@ def start_query(table: LocatedTable, query: Callable[[LocatedTable], T]) -> Futu
     return future
 
 
-def result_of(future: Future[T], timeout_s: float) -> T:
+def result_of[T](future: Future[T], timeout_s: float) -> T:
     if not wait([future], timeout_s).done:
         raise TimeoutError(f"the database gave no answer within {timeout_s:g} s")
     return future.result()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
@@ -15,8 +15,6 @@ from batchq.errors import ConfigError
 from batchq.features.outbox.location import LocatedTable, Location
 from batchq.features.outbox.table import Parameters
 from batchq.integrations.sqlalchemy_private import autocommits
-
-T = TypeVar("T")
 
 #: Queries whose results differ between two servers, or between databases that a transaction cannot both reach.
 _IDENTITY = {
@@ -119,7 +117,7 @@ class EngineTable(_SqlAlchemyTable):
 
         return self._call(run)
 
-    def _call(self, function: Callable[[], T]) -> T:
+    def _call[T](self, function: Callable[[], T]) -> T:
         if not self.engine.dialect.is_async:
             return function()
         self._runner = self._runner or asyncio.Runner()
@@ -158,7 +156,7 @@ class SessionTable(_SqlAlchemyTable):
         is_uncommitted = isinstance(self.bind, sa.Connection) and self.bind.in_transaction()
         return is_uncommitted or isinstance(self.engine.pool, sa.StaticPool) or super().may_have(call_key)
 
-    def on_new_connection(self, query: Callable[[LocatedTable], T]) -> T:
+    def on_new_connection[T](self, query: Callable[[LocatedTable], T]) -> T:
         if self.bind.dialect.is_async:
             return await_only(asyncio.to_thread(super().on_new_connection, query))
         return super().on_new_connection(query)

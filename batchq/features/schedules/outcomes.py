@@ -67,7 +67,7 @@ def parse_outcomes(data: bytes) -> Outcomes:
             for tick, job_id, outcome, ended, duration, *_ in fields["runs"]
         )
         return Outcomes(tuple(runs), _ms(fields["success_ms"]))
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return Outcomes()
 
 

@@ -67,7 +67,7 @@ def check_every(every: object, min_interval_ms: int) -> None:
     if isinstance(every, str):
         try:
             every = milliseconds(every) / 1000
-        except (ConfigError, OverflowError):
+        except ConfigError, OverflowError:
             raise InvalidSchedule("Invalid interval. Use a value such as 30m, 12h or 7d.", "every") from None
     seconds = every.total_seconds() if isinstance(every, timedelta) else plain_scalar(every)
     if isinstance(seconds, int | float):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterable
 from datetime import datetime
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from batchq.core.formats.steps import NEVER_MS
 from batchq.core.handlers.options import fire_ms_of
@@ -20,8 +20,6 @@ from batchq.errors import ConfigError, milliseconds
 from batchq.features.steps.journal import StepKey
 from batchq.features.steps.saving import Misuse
 from batchq.worker.caller import is_unstarted_generator
-
-T = TypeVar("T")
 
 
 class Failure(NamedTuple):
@@ -57,7 +55,7 @@ def end_of_sleep(duration: Duration | datetime) -> End:
     return {"duration": max(0, until_ms - SYSTEM.now_us() // 1000), "until": until_ms}
 
 
-def checked(convert: Callable[[Any, str], T], argument: object, name: str) -> T:
+def checked[T](convert: Callable[[Any, str], T], argument: object, name: str) -> T:
     """Convert an argument of a call. A retry would pass the same one."""
     try:
         return convert(argument, name)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Collection, Iterable, Iterator
-from contextvars import Context
 from types import FrameType
 from typing import Any
 
@@ -24,7 +23,6 @@ Task = asyncio.Task[Any]
 _JOINS = (
     "TaskGroup.__aexit__",
     "TaskGroup._aexit",
-    "as_completed.<locals>._wait_for_one",
     "_AsCompletedIterator._wait_for_one",
 )
 #: These have the same names in asyncio and anyio.
@@ -33,21 +31,12 @@ _LOCKS = ("Semaphore.acquire", "Lock.acquire", "CapacityLimiter.acquire")
 
 def tasks_of(job: Prepared) -> set[Task]:
     """Return the handler's task, and the tasks that it has started outside its steps."""
-    contexts = ((task, context_of(task)) for task in asyncio.all_tasks())
+    contexts = ((task, task.get_context()) for task in asyncio.all_tasks())
     return {task for task, context in contexts if job_in(context) is job and not context.get(running_step)}
 
 
 def describe_task(task: Task) -> str:
     return f"The task {task.get_name()!r} ({getattr(task.get_coro(), '__qualname__', '')})"
-
-
-def context_of(task: Any) -> Context:
-    if hasattr(task, "get_context"):
-        context: Context = task.get_context()
-        return context
-    # Python 3.11 does not expose it.
-    found = (one for one in (getattr(task, "_context", None), *gc.get_referents(task)) if type(one) is Context)
-    return next(found, Context())
 
 
 def awaited_by(task: Task) -> Collection[object]:

@@ -13,7 +13,7 @@ from typing import Any
 from batchq import log
 from batchq.context import job_in
 from batchq.core.jobs.attempt import Prepared
-from batchq.features.steps.tasks import Task, add_with_parents, awaited_by, awaited_lock, context_of
+from batchq.features.steps.tasks import Task, add_with_parents, awaited_by, awaited_lock
 
 #: How often a held task checks whether a compensation needs its lock.
 CHECK_S = 0.1
@@ -85,7 +85,7 @@ class UnstartedTasks:
         """If a compensation is queued behind the tasks, start those that the job waits for, and stop the others."""
         if not self._is_holding:
             return False
-        others = (task for task in asyncio.all_tasks() if task not in self and job_in(context_of(task)) is self._job)
+        others = (task for task in asyncio.all_tasks() if task not in self and job_in(task.get_context()) is self._job)
         locks = {*map(awaited_lock, others)} - {None}
         # A held task may also own a lock that it was not queued at.
         if not (locks & self._locks if self._is_in_first_join else locks):

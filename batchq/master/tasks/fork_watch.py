@@ -66,7 +66,7 @@ def _if_deadlocked(pid: int) -> str | None:
         if sum(not _waits_for_thread(task) for task in (process / "task").iterdir()) > _OWN_THREADS:
             return None
         return (process / "schedstat").read_text()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -127,7 +127,7 @@ class Renewals(Task):
 def _unless_a_queue_fails(renew: Callable[[Sequence[str]], bool], queues: Sequence[str]) -> bool:
     try:
         return renew(queues)
-    except (QueueUnavailable, StoreCorrupt, StoreVersion, InternalError):
+    except QueueUnavailable, StoreCorrupt, StoreVersion, InternalError:
         return False
 
 

@@ -123,7 +123,7 @@ class Relay(Task):
         try:
             for report in self.reports():
                 os.write(fd, orjson.dumps(report) + b"\n")
-        except (BrokenPipeError, BlockingIOError):
+        except BrokenPipeError, BlockingIOError:
             pass
         except Exception as error:  # noqa: BLE001 - the app may fail to import
             self.log_failure(repr(error), error)

@@ -53,7 +53,7 @@ class OutlineDecoder:
                 self._parsed.append(
                     (job_id, name, size, enqueued, since_ms, batch, reference, kind, text, at_ms, worker)
                 )
-            except (AttributeError, LookupError, TypeError, ValueError):
+            except AttributeError, LookupError, TypeError, ValueError:
                 self.unusual[job_id] = size
 
     def outlines(self, shared: Mapping[bytes, bytes | None]) -> list[Outline]:

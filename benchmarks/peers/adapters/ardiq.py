@@ -1,4 +1,4 @@
-"""ArdiQ, which has a Rust core and needs Python 3.12 or later."""
+"""ArdiQ, which has a Rust core."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""BlitzQ, which needs Python 3.12 or later."""
+"""BlitzQ."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""mayu, which has a Rust core and needs Python 3.13 or later."""
+"""mayu, which has a Rust core."""
 
 import asyncio
 import os

@@ -45,7 +45,7 @@ def _describe(found: griffe.Object, entry: Entry) -> Iterator[str]:
         yield from _describe_class(found, entry)
     elif isinstance(found, griffe.Function):
         yield from _describe_function(found)
-    elif isinstance(found, griffe.Attribute):
+    elif isinstance(found, griffe.Attribute | griffe.TypeAlias):
         yield _code(f"{found.name} = {found.value}")
         yield _description(found)
 

@@ -224,7 +224,7 @@ def test_advice_to_restart_names_the_steps_that_a_compensation_undid(app, kind):
         job.step("reserve", int)
         try:
             getattr(job, kind)("publish", publish)
-        except (JobDead, ValueError):
+        except JobDead, ValueError:
             job.step("release", int)
             job.sleep("notice", 1)
             raise

@@ -59,7 +59,7 @@ def test_using_a_placeholder_does_not_start_a_compensation(app, harness, calls, 
         job = current_job()
         try:
             json.loads(job.step("ship", lambda: calls.append("ship") or json.dumps("x" * 300_000)))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             job.step("refund", calls.append, "refund")
 
     work.enqueue()

@@ -55,7 +55,7 @@ class Delivery(Part):
         world.log("enqueue_many")
         try:
             enqueued = first.target.enqueue_many(items, ids=True, job_id=job_id)
-        except (QueueFull, StoreError):
+        except QueueFull, StoreError:
             for call in calls:
                 world.answer(call, "unknown")
             return None

@@ -263,7 +263,7 @@ class Steps(Part):
             procedure.suspended_at = None
             self._check(call, not call.is_unfinished(world.now_ms), "an unfinished job accepts signals", "refused one")
             return
-        except (QueueFull, StoreError):
+        except QueueFull, StoreError:
             world.log("signal in doubt", call)
         else:
             signal.by_ms = world.now_ms

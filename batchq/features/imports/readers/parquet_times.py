@@ -28,7 +28,7 @@ def zone_named(name: str, column: str) -> tzinfo:
         if re.fullmatch(r"[+-]\d\d:?\d\d", name):
             return datetime.strptime(name, "%z").tzinfo or UTC
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise InputRefused(
             f"This host lacks the time zone {shorten(name)!r} of the column {shorten(column)!r}. Install tzdata."
         ) from None

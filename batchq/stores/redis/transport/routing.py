@@ -6,7 +6,7 @@ redis-py's cluster pipeline cannot send now and read later, which pipelined clai
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol, Self, TypeVar
+from typing import NamedTuple, Protocol, Self
 
 from redis.crc import key_slot
 
@@ -19,8 +19,6 @@ from batchq.stores.redis.transport.url import Address, format_address
 MAX_REDIRECTS = 5
 _REDIRECTS = ("MOVED", "ASK")
 _KEYLESS = frozenset(("PING", "TIME", "INFO", "CONFIG", "SCRIPT", "CLUSTER", "WAIT", "WAITAOF"))
-
-_T = TypeVar("_T")
 
 
 class SlotMap(ConnectionSource, Protocol):
@@ -233,7 +231,7 @@ class ClusterLink(Link):
             self._cluster.moved(int(slot), target)
         return target
 
-    def _on_node(self, route: _Route, action: Callable[[Link], _T], *, is_reply: bool = False) -> _T:
+    def _on_node[T](self, route: _Route, action: Callable[[Link], T], *, is_reply: bool = False) -> T:
         node = route.node
         if not is_reply and (reason := self._cluster.why_down(node)):
             raise AttemptFailed(reason, skipped=True).only(f"node {format_address(node)}", route.slot)

@@ -61,7 +61,7 @@ class SentinelConnector(Connector):
         try:
             connection = self._connect(primary, deadline)
             _check_role(connection)
-        except (redis.ConnectionError, redis.TimeoutError):
+        except redis.ConnectionError, redis.TimeoutError:
             # This sentinel may be cut off from the others and out of date.
             self.note_failure(sentinel)
             raise
@@ -88,7 +88,7 @@ class SentinelConnector(Connector):
         for sentinel, until in self._candidates(self.url.addresses, deadline):
             try:
                 live = [one for one in self._list_replicas(sentinel, until) if not one["is_sdown"]]
-            except (redis.RedisError, OSError):
+            except redis.RedisError, OSError:
                 self.note_failure(sentinel)
                 continue
             found = Replicas(len(live), sum(map(_is_replicating, live)))

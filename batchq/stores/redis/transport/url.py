@@ -155,7 +155,7 @@ def _convert_tls_options(options: dict[str, Any]) -> None:
             options[key] = ssl.TLSVersion(int(options[key]))
         if (key := "ssl_ciphers") in options:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers(options[key])
-    except (KeyError, ValueError, ssl.SSLError):
+    except KeyError, ValueError, ssl.SSLError:
         expected = {
             "ssl_cert_reqs": "none, optional or required",
             "ssl_min_version": "771 (TLS 1.2) or 772 (TLS 1.3)",

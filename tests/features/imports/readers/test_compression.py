@@ -109,8 +109,7 @@ def test_truncated_gzip_imports_the_complete_rows_and_fails(spool: ImportFolder)
     assert (none["code"], none["rows"], none["end"]) == (1, 0, "unreadable")
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="zstd is in the standard library")
-def test_zstd_without_its_extra_is_refused_with_the_remedy(monkeypatch) -> None:
-    monkeypatch.setitem(sys.modules, "backports", None)
-    with pytest.raises(InputRefused, match=r"`zstd` extra.*pip install backports\.zstd"):
+def test_zstd_is_refused_with_the_remedy_by_a_python_that_lacks_it(monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "compression", None)
+    with pytest.raises(InputRefused, match=r"cannot read zstd.*Unpack the file"):
         decompress(zstandard.compress(LINES))

@@ -197,6 +197,6 @@ def test_import_and_enqueue_have_the_same_nesting_limit() -> None:
 def accepts(make: Callable[[], object]) -> bool:
     try:
         make()
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return False
     return True

@@ -2,7 +2,6 @@
 
 import shutil
 import subprocess
-import sys
 from contextlib import closing
 
 import pytest
@@ -49,29 +48,18 @@ def test_celery_spelling_of_cert_reqs(redis_server):
             server_time(f"rediss://localhost:{port}?ssl_cert_reqs=CERT_REQUIRED")
 
 
-@pytest.mark.process
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="rejects this CA")
-def test_host_name_is_verified_by_default(redis_server, certs):
-    with tls_in_front_of(redis_server, certs / "server.pem") as port:
-        url = f"rediss://127.0.0.1:{port}?ssl_ca_certs={certs}/ca.pem"
-        with pytest.raises(StoreUnavailable, match="mismatch"):
-            server_time(url)
-        assert server_time(f"{url}&ssl_check_hostname=false")
-
-
 @pytest.mark.skipif(redis.VERSION < (7,), reason="needs redis-py 7")
 @pytest.mark.process
 def test_strict_checks_can_be_disabled_without_disabling_verification(redis_server, certs):
     with tls_in_front_of(redis_server, certs / "server.pem") as port:
         url = f"rediss://localhost:{port}?ssl_ca_certs={certs}/ca.pem"
-        if sys.version_info < (3, 13):
-            url += "&ssl_include_verify_flags=VERIFY_X509_STRICT"
         with pytest.raises(StoreUnavailable, match="CERTIFICATE_VERIFY_FAILED"):
             server_time(url)
         url += "&ssl_exclude_verify_flags=VERIFY_X509_STRICT"
         assert server_time(url)
         with pytest.raises(StoreUnavailable, match="mismatch"):
-            server_time(url.replace("localhost", "127.0.0.1"))
+            server_time(url := url.replace("localhost", "127.0.0.1"))
+        assert server_time(f"{url}&ssl_check_hostname=false")
 
 
 @pytest.mark.skipif(redis.VERSION < (7,), reason="needs redis-py 7")
