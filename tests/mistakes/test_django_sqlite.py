@@ -26,33 +26,22 @@ settings.configure(DATABASES={
     "read_only": sqlite("file:shop.db?mode=ro"),
     "other": {"ENGINE": "django.db.backends.dummy"},
 })
-django.VERSION = %r
 app = App()
 
 @app.job
 def save(): ...
-
-@app.job(queue="mail")
-def send(): ...
 """
 
 
-def output_of(folder, version, command):
+def output_of(folder, command):
     require("django")
-    done = Program(folder, {"tasks.py": APP % (version,)}).run("-m", "batchq", *command.split(), "tasks:app")
+    done = Program(folder, {"tasks.py": APP}).run("-m", "batchq", *command.split(), "tasks:app")
     return " ".join((done.stdout + done.stderr).split())
 
 
 @pytest.mark.slow_variants("check")
 @pytest.mark.parametrize("command", ["start -n 1 --burst", "check", pytest.param("doctor", marks=pytest.mark.slow)])
 def test_each_database_without_the_option_is_named(tmp_path, command):
-    output = output_of(tmp_path, (5, 1), command)
+    output = output_of(tmp_path, command)
     assert re.findall(r"SQLite database '(\w+)'", output) == ["default", "patient"]
     assert "'transaction_mode': 'IMMEDIATE'" in output
-
-
-@pytest.mark.slow
-def test_django_without_the_option_is_advised_to_run_one_worker(tmp_path):
-    assert "with -n 1" in output_of(tmp_path, (5, 0), "start -n 2 --burst")
-    assert "SQLite database" not in output_of(tmp_path, (5, 0), "start -n 1 --burst")
-    assert "or `dedicated`" in output_of(tmp_path, (5, 0), "start -n 1 --dedicated mail --burst")

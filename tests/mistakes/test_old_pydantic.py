@@ -20,7 +20,7 @@ def test_error_names_the_needed_version(monkeypatch, version):
 
     plain = app.job(ship)
     validated = app.job(name="validated", validate=True)(ship)
-    message = f"pydantic 2.11 or later, but {version} is installed"
+    message = f"pydantic 2.12 or later, but {version} is installed"
     with app.testing(inline=True):
         with pytest.raises(TypeError, match=message):
             plain.enqueue(Order(number=1))
