@@ -1,13 +1,13 @@
 # The step of .ci/matrix that runs batchq on 64-bit Arm, under qemu-user. Source this file after common.sh.
 
-# emulated PROGRAM NAME: add a script that runs an Arm program, so that the kernel needs no binary format for it.
+# emulated PROGRAM: add a script that runs an Arm program, so that the kernel needs no binary format for it.
 # Python takes the script for its own executable, so the processes that it starts are emulated too.
 emulated() {
   printf '#!/bin/sh\nexec "%s" -cpu neoverse-n1 -L "%s" -0 "$0" "%s" "$@"\n' \
-    "$arm/qemu/usr/bin/qemu-aarch64-static" "$arm/libraries" "$arm/debian/usr/bin/$1" >"$arm/bin/$2"
+    "$arm/qemu/usr/bin/qemu-aarch64-static" "$arm/libraries" "$1" >"$arm/bin/${1##*/}"
 }
 
-# arm_environment [INSTALL ARGUMENT]...: put Debian's Python and Redis, and these packages, in $arm and on PATH.
+# arm_environment [INSTALL ARGUMENT]...: put conda-forge's Python, Debian's Redis and these packages, in $arm and on PATH.
 arm_environment() {
   local mirror
   apt_install mmdebstrap
@@ -17,18 +17,19 @@ arm_environment() {
   # Installing this package would register binary formats. qemu-user's build can abort in a forked process.
   (cd "$arm" && apt-get download -qq -o APT::Sandbox::User=root qemu-user-static && dpkg-deb -x qemu*.deb qemu)
   mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Release: bookworm' 'Origin: Debian' | sed -n 1p)
-  mmdebstrap --quiet --variant=extract --architectures=arm64 --skip=check/qemu --include=python3,redis-server \
+  mmdebstrap --quiet --variant=extract --architectures=arm64 --skip=check/qemu --include=redis-server \
     bookworm "$arm/debian" "deb $mirror bookworm main"
   # The emulator looks for every path in this folder first, so it must not have an /etc or a /tmp.
   ln -s "$arm"/debian/lib/{ld-linux-aarch64.so.1,aarch64-linux-gnu} "$arm/libraries/lib"
   ln -s "$arm/debian/usr/lib/aarch64-linux-gnu" "$arm/libraries/usr/lib"
-  echo "home = $arm/debian/usr/bin" >"$arm/pyvenv.cfg"
-  uv pip install -q --python-platform aarch64-manylinux_2_28 --python-version 3.11 --only-binary :all: \
-    --target "$arm/lib/python3.11/site-packages" "$@"
+  micromamba create -y -q --platform linux-aarch64 -p "$arm/python" -c conda-forge python=3.14
+  echo "home = $arm/python/bin" >"$arm/pyvenv.cfg"
+  uv pip install -q --python-platform aarch64-manylinux_2_28 --python-version 3.14 --only-binary :all: \
+    --target "$arm/lib/python3.14/site-packages" "$@"
   # Bytecode does not depend on the processor, and the emulator would be slow to compile it.
-  python3 -m compileall -qq "$arm/lib" "$arm/debian/usr/lib/python3.11" || true
-  emulated python3.11 python
-  emulated redis-server redis-server
+  python3 -m compileall -qq -j 0 "$arm/lib" "$arm/python/lib/python3.14" || true
+  emulated "$arm/python/bin/python"
+  emulated "$arm/debian/usr/bin/redis-server"
   printf '#!/bin/sh\nexec "%s" -m batchq "$@"\n' "$arm/bin/python" >"$arm/bin/batchq"
   chmod +x "$arm"/bin/*
   PATH=$arm/bin:$PATH
@@ -68,7 +69,6 @@ arm() {
   # Redis cannot run its check for a fault of Arm kernels under the emulator.
   redis-server --bind 127.0.0.1 --port "$port" --appendonly yes --ignore-warnings ARM64-COW-BUG >"$logs/arm-redis.log" &
   timeout 2m sh -c 'until grep -q "Ready to accept" "$0"; do sleep 1; done' "$logs/arm-redis.log"
-  # On a spool, an emulated master can be so slow that a crashed job's lease expires, which upsets the demo's totals.
   timeout 10m batchq demo --url "redis://127.0.0.1:$port/0"
   timeout 10m python -c 'import batchq, numpy
 sums = batchq.map(lambda n: int(numpy.arange(n).sum()), range(200), processes=2)

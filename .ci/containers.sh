@@ -51,16 +51,16 @@ stand_in_images() {
   # The builds trust the certificates that this host trusts.
   cp /etc/ssl/certs/ca-certificates.crt "$files/etc/ssl/certs"
 
-  micromamba create -y -q -p "$files/opt/python" --relocate-prefix /opt/python --always-copy -c conda-forge python=3.13 pip
+  micromamba create -y -q -p "$files/opt/python" --relocate-prefix /opt/python --always-copy -c conda-forge python=3.14 pip
   # The official image has no bytecode either.
   find "$files/opt/python" -name '*.pyc' -delete
   tar -C "$files" -c . | podman import --quiet --change 'ENV PATH=/opt/python/bin:/usr/sbin:/usr/bin:/sbin:/bin' \
-    --change 'ENV PIP_CERT=/etc/ssl/certs/ca-certificates.crt' - python:3.13-slim
+    --change 'ENV PIP_CERT=/etc/ssl/certs/ca-certificates.crt' - python:3.14-slim
   rm -rf --one-file-system "$files"
 
   mkdir "$1/empty"
   podman build --quiet --network=host --format=docker -t redis:8 -f - "$1/empty" <<END
-FROM python:3.13-slim
+FROM python:3.14-slim
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends redis-server
 # The official image has no protected mode, so it accepts clients from other containers.
 RUN printf '#!/bin/sh\\nexec /usr/bin/redis-server "\$@" --protected-mode no\\n' >/usr/sbin/redis-server && chmod +x /usr/sbin/redis-server

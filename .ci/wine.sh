@@ -9,26 +9,28 @@ add_random_numbers() {
   x86_64-w64-mingw32-ld --shared -e 0 "$windows/random.def" -o "$WINEPREFIX/drive_c/windows/system32/bcryptprimitives.dll"
 }
 
-# windows_environment VERSION: create a Wine prefix with that Python and a virtual environment, in the folder $windows.
+# windows_environment: create a Wine prefix with Python and a virtual environment, in the folder $windows.
 windows_environment() {
-  windows=$scratch/windows-$1
+  windows=$scratch/windows
   mkdir -p "$windows/prefix"
   # Wine decodes file names by this locale. Its programs still get cp1252.
   export WINEPREFIX=$windows/prefix WINEDEBUG=-all WINEDLLOVERRIDES='mscoree,mshtml=;winedbg.exe=d' LC_ALL=C.UTF-8
   unset DISPLAY
   # Wine's services stay for the whole step, and must not keep its output open.
-  { wineserver -p && wine wineboot && wine winecfg -v win10; } </dev/null >"$logs/wine-$1.log" 2>&1
+  { wineserver -p && wine wineboot && wine winecfg -v win10; } </dev/null >"$logs/wine.log" 2>&1
   add_random_numbers
-  micromamba create -y -q --platform win-64 -p "$windows/python" -c conda-forge "python=$1"
+  micromamba create -y -q --platform win-64 -p "$windows/python" -c conda-forge python=3.14
   # Windows cannot tell this folder, which has only pip, from Lib.
   rm -rf "$windows/python/lib"
   cp tests/windows/wine_site.py "$windows/python/Lib/sitecustomize.py"
   wine "$windows/python/python.exe" -m venv --without-pip "Z:$windows/venv" </dev/null 2>&1 | cat
 }
 
-# windows_install VERSION [INSTALL ARGUMENT]...: install packages into the Windows environment.
+# windows_install [INSTALL ARGUMENT]...: install packages into the Windows environment.
 windows_install() {
-  uv pip install -q --python-platform windows --python-version "$1" --target "$windows/venv/Lib/site-packages" "${@:2}"
+  uv pip install -q --python-platform windows --python-version 3.14 --target "$windows/venv/Lib/site-packages" "$@"
+  # Bytecode does not depend on the system. Without it, each command would compile all that it imports.
+  python3 -W ignore -m compileall -qq -j 0 -x "/($UNCOMPILED)/" "$windows"/{venv,python}/Lib || true
 }
 
 # windows_pytest ARGUMENT...: run pytest. Wine reports success if a signal ends it, so its summary is required too.

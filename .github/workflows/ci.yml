@@ -27,7 +27,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -49,7 +49,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
     env:
       BATCHQ__TEST_POOL: redis://127.0.0.1:6379/0
     steps:
@@ -65,12 +65,15 @@ jobs:
       - uses: Vampire/setup-wsl@v5
         with:
           distribution: Ubuntu-24.04
-          additional-packages: python3-venv redis-server
+          additional-packages: ca-certificates python3-venv redis-server
       - name: Start Redis and a pool in WSL
         shell: wsl-bash {0}
         run: |
-          python3 -m venv /opt/pool
-          /opt/pool/bin/pip install -q .
+          # This Ubuntu's own Python is too old.
+          python3 -m venv /opt/uv
+          /opt/uv/bin/pip install -q uv
+          /opt/uv/bin/uv venv --python 3.14 /opt/pool
+          /opt/uv/bin/uv pip install -q --python /opt/pool .
           redis-server --bind 127.0.0.1 --appendonly yes --dir /var/tmp --daemonize yes
           cd tests/windows
           BATCHQ_URL=redis://127.0.0.1:6379/0 setsid -f /opt/pool/bin/batchq start -n 1 remote_tasks:app >/var/tmp/pool.log 2>&1
@@ -86,7 +89,7 @@ jobs:
         script:
           - ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '.ci/matrix' || '.ci/run' }}
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # The tests of a pool as PID 1 create namespaces, and other tests need orphans to be reaped.
       options: --init --cap-add SYS_ADMIN --security-opt apparmor=unconfined --shm-size 1g
     steps:
@@ -99,6 +102,9 @@ jobs:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory '*'
+      # orjson has no wheel for the newest Python, and Debian's Rust is too old to build it.
+      - if: matrix.script == '.ci/matrix'
+        uses: dtolnay/rust-toolchain@stable
       - run: ${{ matrix.script }}
         env:
           CONTAINER_ENGINE: none  # This job is itself in a container. The next job runs that step.

@@ -16,7 +16,7 @@ PROJECT = """\
 [project]
 name = "shop"
 version = "1"
-requires-python = ">=3.11"
+requires-python = ">=3.14"
 dependencies = [{}]
 
 [tool.batchq]
@@ -112,11 +112,12 @@ def test_example_with_a_requirements_file_runs_a_job(host, tag, tmp_path, name, 
 
 def test_project_that_uv_manages_gets_its_locked_versions(host, tag, project, repository):
     (project / "pyproject.toml").write_text(PROJECT.format(""))
-    (project / ".python-version").write_text("3.11\n")
     uv(project, "add", "--no-sync", f"batchq @ {repository}")
     uv(project, "add", "--no-sync", "--dev", "iniconfig")
     uv(project, "lock", "--upgrade-package", "tenacity==9.0.0")
     assert "[tool.uv.sources]" in (project / "pyproject.toml").read_text()
+    # The image has another version.
+    (project / ".python-version").write_text("3.15\n")
     build(project, tag)
     installed = assert_runs_a_job(host, tag).execute("pip", "list", "--format=freeze").stdout.lower()
     assert "tenacity==9.0.0" in installed

@@ -4,8 +4,6 @@ import _winapi
 import socket
 import sys
 
-CLOCK_STEP_NS = 15_625_000
-
 # Wine refuses these options.
 for option in ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"):
     vars(socket).pop(option, None)
