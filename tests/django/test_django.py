@@ -21,7 +21,7 @@ MANAGE = ("-m", "django")
 
 @pytest.fixture
 def site(tmp_path, prefix, starts_processes):
-    if django.VERSION < (6,):
+    if django.VERSION < (6, 1):
         require("django_tasks")
     shutil.copytree(HERE / "django_site", tmp_path / "django_site")
     url = f"spool:{tmp_path / 'jobs'}"

@@ -3,8 +3,13 @@
 import os
 from pathlib import Path
 
+import django
+
 SECRET_KEY = "test"
 INSTALLED_APPS = ["batchq.django", "django_site"]
+if django.VERSION < (6, 1):
+    # The tasks of Django 6.0 take no options for their backend.
+    INSTALLED_APPS.append("django_tasks")
 DATABASES = {
     name: {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{name}.db", "TEST": {"NAME": f"test_{name}.db"}}
     for name in ("default", "orders")

@@ -5,8 +5,8 @@ import json
 import os
 from importlib import import_module
 
-import django
 from asgiref.sync import async_to_sync, sync_to_async
+from django.conf import settings
 from django.db import connection, transaction
 from django.dispatch import receiver
 from notes import note
@@ -14,7 +14,7 @@ from notes import note
 from batchq import current_job
 from batchq.django import app
 
-api = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
+api = import_module("django_tasks" if "django_tasks" in settings.INSTALLED_APPS else "django.tasks")
 signals = import_module(f"{api.__name__}.signals")
 
 
