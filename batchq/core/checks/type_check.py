@@ -16,7 +16,7 @@ from batchq.core.formats.record import tagged_entry
 from batchq.core.handlers.mistakes import Mistake
 from batchq.core.handlers.registry import HandlerSpec, Registry
 from batchq.core.util import hints
-from batchq.core.values.annotations import JSON_CLASSES, only_validates
+from batchq.core.values.annotations import JSON_CLASSES, only_validates, targets_of
 
 #: This also ends the search in a recursive alias.
 _MAX_DEPTH = 6
@@ -162,9 +162,8 @@ def members_of(annotation: Any, depth: int = 0) -> list[Any]:
         return list(map(type, arguments))
     if origin is Annotated:
         return members_of(arguments[0], depth)
-    for target in ("__value__", "__supertype__"):
-        if hasattr(annotation, target):
-            return members_of(getattr(annotation, target), depth + 1)
+    if targets := targets_of(annotation):
+        return members_of(targets[0], depth + 1)
     return [annotation]
 
 

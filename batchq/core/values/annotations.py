@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import date, time, timedelta
 from enum import Enum
 from types import UnionType
-from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 JSON_CLASSES = (str, int, float, bool, list, dict)
 #: The subclasses that an annotation can restore.
@@ -16,6 +16,22 @@ STANDARD_DICTS = (Counter, OrderedDict, defaultdict)
 _FIELD_LISTS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 
 AnnotationTest = Callable[[Any], bool]
+
+
+def targets_of(annotation: Any) -> list[Any]:
+    """Return a list with the type that an alias or a NewType stands for, and an empty list for any other annotation."""
+    if hasattr(annotation, "__supertype__"):
+        return [annotation.__supertype__]
+    if not hasattr(annotation, "__value__"):
+        return []
+    target = annotation.__value__
+    arguments = dict(zip(getattr(annotation, "__type_params__", ()), get_args(annotation), strict=False))
+    if isinstance(target, TypeVar):
+        return [arguments.get(target, target)]
+    parameters = getattr(target, "__parameters__", ())
+    if parameters and all(isinstance(one, TypeVar) and one in arguments for one in parameters):
+        return [target[tuple(arguments[one] for one in parameters)]]
+    return [target]
 
 
 def mentions(annotation: Any, matches: AnnotationTest, skips: AnnotationTest | None = None, depth: int = 0) -> bool:
@@ -27,9 +43,7 @@ def mentions(annotation: Any, matches: AnnotationTest, skips: AnnotationTest | N
     if is_typeddict(annotation):
         inner = tuple(get_type_hints(annotation).values())
     else:
-        # A `type` statement and a NewType keep their target in an attribute.
-        targets = [getattr(annotation, name) for name in ("__value__", "__supertype__") if hasattr(annotation, name)]
-        inner = (*targets, *get_args(annotation))
+        inner = (*targets_of(annotation), *get_args(annotation))
     return depth < 6 and any(mentions(one, matches, skips, depth + 1) for one in inner)
 
 
