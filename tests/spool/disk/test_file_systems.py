@@ -250,3 +250,17 @@ def test_clock_jumps_lose_no_job_and_start_none_early(tmp_path: Path) -> None:
     assert store.stats(Q).counts["active"] == 3
     store.close()
     check_counters(tmp_path / "s")
+
+
+def test_syncing_the_parents_ends_at_a_root_that_is_no_mount_point(tmp_path, monkeypatch):
+    synced = []
+
+    def sync_once(path):
+        assert Path(path) not in synced
+        synced.append(Path(path))
+
+    monkeypatch.setattr(fs.os.path, "ismount", lambda path: False)
+    monkeypatch.setattr(fs.os, "access", lambda path, mode: True)
+    monkeypatch.setattr(fs, "flush_dir", sync_once)
+    fs.flush_parents(str(tmp_path))
+    assert synced == list(tmp_path.resolve().parents)
