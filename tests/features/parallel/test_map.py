@@ -371,7 +371,7 @@ def test_rows_of_itertuples_are_refused_with_advice_that_works(script):
         try:
             list(batchq.map(len, frame.itertuples(), processes=1, resume=resume))
         except pickle.PicklingError as error:
-            print('to_dict("records")' in error.__notes__[0])
+            print('to_dict("records")' in str(error.__notes__))
     print(*batchq.map(lambda row: 2 * row["price"], frame.to_dict("records"), processes=1))
     """
     assert script(source).stdout.splitlines() == ["True", "True", "2 4"]
