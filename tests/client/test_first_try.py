@@ -4,7 +4,6 @@ import asyncio
 import gc
 import itertools
 import os
-import sys
 from collections import Counter
 
 import pytest
@@ -15,7 +14,7 @@ from batchq.core.formats.states import State
 from batchq.stores.redis.transport import connection, pool, sentinel
 from batchq.stores.redis.transport.first_try import RedisFirstTry
 from tests.support.cluster import cluster  # noqa: F401 - a fixture
-from tests.support.interrupts import Interrupted, interrupt_at
+from tests.support.interrupts import Interrupted, call_interrupted
 from tests.support.operations import a_job
 from tests.support.proxy import Proxy
 from tests.support.timeouts import HOUR_S, retry_once, set_timeout
@@ -252,7 +251,7 @@ def test_forked_child_uses_its_own_connection_and_keys(open_app, proxy):
 def test_exception_at_any_line_leaves_no_unread_reply(open_app, redis_server, monkeypatch, receive_bytes):
     app = open_app(redis_server.url)
     monkeypatch.setattr(connection, "_RECEIVE_BYTES", receive_bytes)
-    tracer, job_id = sys.gettrace(), app.work.enqueue(1).id
+    job_id = app.work.enqueue(1).id
     # Python ignores exceptions in the callbacks of the garbage collector.
     gc.disable()
     try:
@@ -260,13 +259,10 @@ def test_exception_at_any_line_leaves_no_unread_reply(open_app, redis_server, mo
             # The id generator has a lock. Unlike a signal, a trace function can raise just before `with` releases it.
             job = a_job()
             try:
-                sys.settrace(interrupt_at(line))
-                app.producer.send_one("default", job)
+                call_interrupted(line, app.producer.send_one, "default", job)
                 break
             except Interrupted:
                 pass
-            finally:
-                sys.settrace(tracer)
             # With redis-py 5.0, a reference cycle can keep an abandoned link in the pool's count.
             gc.collect(0)
             assert app.store.get("default", job_id).args == [1]

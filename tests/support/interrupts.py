@@ -1,16 +1,33 @@
 """Raises an exception at a chosen line, as a signal handler can."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
 
 class Interrupted(Exception):
-    """Raised by a signal handler or by `interrupt_at`."""
+    """Raised by a signal handler or by `call_interrupted`."""
 
 
-def interrupt_at(line: int) -> Callable[[FrameType, str, Any], Any]:
+def call_interrupted(line: int, function: Callable[..., Any], *args: Any) -> Any:
+    """Call a function, and raise Interrupted at its n-th executed line, if it gets that far."""
+
+    # Raising inside an `except` block can leave its exception current. A generator keeps that state to itself.
+    def call() -> Iterator[Any]:
+        before = sys.gettrace()
+        sys.settrace(_interrupt_at(line))
+        try:
+            result = function(*args)
+        finally:
+            sys.settrace(before)
+        yield result
+
+    [result] = call()
+    return result
+
+
+def _interrupt_at(line: int) -> Callable[[FrameType, str, Any], Any]:
     """Return a trace function that raises Interrupted at the n-th executed line."""
     seen = 0
 

@@ -77,14 +77,16 @@ async def no_key():
 BLOCKS = """
 from batchq.worker.session import WorkerSession
 
-_admit, admitted = WorkerSession.admit, threading.Event()
-WorkerSession.admit = lambda *args, **keys: (_admit(*args, **keys), admitted.set())[0]
+_admit, blocking, admitted = WorkerSession.admit, threading.Event(), threading.Event()
+# A call that ended at once would let the admitted jobs start before the loop is blocked.
+WorkerSession.admit = lambda *args, **keys: (blocking.wait(), _admit(*args, **keys), admitted.set())[1]
 
 
 @app.job
 async def blocks():
     # An eagerly started task must first let the worker make the call.
     await asyncio.sleep(0)
+    blocking.set()
     admitted.wait()
     time.sleep(0.3)
 """

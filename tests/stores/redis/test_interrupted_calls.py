@@ -7,7 +7,6 @@ import os
 import queue
 import random
 import signal
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -20,7 +19,7 @@ from batchq.core.formats.states import State, unaccounted
 from batchq.job import NewJob, pack_row
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import Links, connector_for
-from tests.support.interrupts import Interrupted, interrupt_at
+from tests.support.interrupts import Interrupted, call_interrupted
 from tests.support.servers import Server
 from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.waiting import DEADLINE_S
@@ -130,18 +129,13 @@ def test_exception_at_any_line_of_a_call_leaves_no_unread_reply(redis_server: Se
     for line in range(1, 2000):
         if not opened:
             links.forget()
-        before = sys.gettrace()
-        sys.settrace(interrupt_at(line))
         try:
-            replies = ask(f"a{line}", f"b{line}", f"c{line}")
-            sys.settrace(before)
+            replies = call_interrupted(line, ask, f"a{line}", f"b{line}", f"c{line}")
         except Interrupted:
             interrupts += 1
         else:
             assert replies == [f"{x}{line}".encode() for x in "abc"]
             break
-        finally:
-            sys.settrace(before)
         assert ask(f"d{line}") == [f"d{line}".encode()], line
     assert interrupts > (20 if opened else 80), interrupts
     links.forget()
