@@ -69,7 +69,7 @@ def test_master_as_pid_one_reaps_orphans_and_stops_gracefully(rig: Rig) -> None:
         ("start", signal.SIGTERM),
         ("start --no-preload", signal.SIGQUIT),
         ("metrics --port 0", signal.SIGTERM),
-        ("ingress --port 0", signal.SIGTERM),
+        ("ingress --port 0 --token tulip-garden-tulip-garden", signal.SIGTERM),
         ("dashboard --port 0", signal.SIGTERM),
         ("status --watch", signal.SIGTERM),
     ],
