@@ -29,7 +29,8 @@ def targets_of(annotation: Any) -> list[Any]:
     if isinstance(target, TypeVar):
         return [arguments.get(target, target)]
     parameters = getattr(target, "__parameters__", ())
-    if parameters and all(isinstance(one, TypeVar) and one in arguments for one in parameters):
+    are_all_given = all(isinstance(one, TypeVar) and one in arguments for one in parameters)
+    if parameters and are_all_given:
         return [target[tuple(arguments[one] for one in parameters)]]
     return [target]
 

@@ -85,7 +85,8 @@ class UnstartedTasks:
         """If a compensation is queued behind the tasks, start those that the job waits for, and stop the others."""
         if not self._is_holding:
             return False
-        others = (task for task in asyncio.all_tasks() if task not in self and job_in(task.get_context()) is self._job)
+        of_job = (task for task in asyncio.all_tasks() if job_in(task.get_context()) is self._job)
+        others = (task for task in of_job if task not in self)
         locks = {*map(awaited_lock, others)} - {None}
         # A held task may also own a lock that it was not queued at.
         if not (locks & self._locks if self._is_in_first_join else locks):
