@@ -1,0 +1,48 @@
+"""The application's SQLite databases in WAL mode.
+
+A forked process inherits SQLite's record of its parent's locks, but not the locks. It therefore uses such a database
+without them, even through connections of its own.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import gc
+import os
+
+from batchq.system import inherited_files
+
+#: The length and the start of the bytes that every connection locks, in the database and in its shared memory.
+_DATABASE_LOCK = (510, 0x40000002)
+_MEMORY_LOCK = (1, 128)
+
+
+def close_unused_databases() -> None:
+    """Only the garbage collector closes a sqlite3 connection that nothing refers to any more."""
+    if wal_databases():
+        gc.collect()
+
+
+def wal_databases() -> list[str]:
+    """Recognize them by their shared memory, which a connection opens at its first query. A spool survives a fork."""
+    paths = [path.removesuffix("-shm") for path in inherited_files.open_paths().values() if path.endswith("-shm")]
+    return [path for path in paths if not _is_spool(path)]
+
+
+def _is_spool(database: str) -> bool:
+    folder, name = os.path.split(database)
+    return name == "queue.db" and os.path.exists(os.path.join(folder, "FORMAT"))
+
+
+def lock_inherited_databases() -> None:
+    """Call in a master, to protect its workers after the program that forked it has closed such a database.
+
+    Otherwise that program would delete the log to which they write, and the next one would truncate their memory.
+    """
+    locks = {}
+    for database in wal_databases():
+        locks[database] = _DATABASE_LOCK
+        locks[f"{database}-shm"] = _MEMORY_LOCK
+    for fd, path in inherited_files.open_paths().items():
+        if path in locks:
+            fcntl.lockf(fd, fcntl.LOCK_SH | fcntl.LOCK_NB, *locks[path])
