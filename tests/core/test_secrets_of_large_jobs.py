@@ -73,3 +73,20 @@ def test_key_in_a_quoted_connection_error_is_removed_from_the_result(password):
         jobs.run_for("1s")
         [run] = app.runs()
     assert run.result == "***"
+
+
+@pytest.mark.parametrize("padding", ["", "x" * 5000], ids=["small", "large"])
+def test_key_in_a_quoted_connection_error_is_masked_under_a_name(padding):
+    app = App("memory:")
+    error = "Max retries exceeded with url: /v1/items?key="
+
+    @app.job(result=True)
+    def report(event, *, error, padding):
+        return {"error": error}
+
+    with app.testing() as jobs:
+        report.enqueue({"error": f"{error}moss-garden"}, error=f"{error}fern-garden", padding=padding)
+        jobs.run_for("1s")
+        [run] = app.runs()
+    masked = {"error": f"{error}***"}
+    assert (run.args[0], run.kwargs["error"], run.result) == (masked, masked["error"], masked)
