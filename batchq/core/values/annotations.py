@@ -19,7 +19,9 @@ AnnotationTest = Callable[[Any], bool]
 
 
 def targets_of(annotation: Any) -> list[Any]:
-    """Return a list with the type that an alias or a NewType stands for, and an empty list for any other annotation."""
+    """Return a list with the type that an alias, a NewType or a bounded type variable stands for, or an empty list."""
+    if isinstance(annotation, TypeVar):
+        return _bound_of(annotation)
     if hasattr(annotation, "__supertype__"):
         return [annotation.__supertype__]
     if not hasattr(annotation, "__value__"):
@@ -33,6 +35,20 @@ def targets_of(annotation: Any) -> list[Any]:
     if parameters and are_all_given:
         return [target[tuple(arguments[one] for one in parameters)]]
     return [target]
+
+
+def _bound_of(variable: TypeVar) -> list[Any]:
+    """A class with fields does not count, because converting to it would drop the fields of its subclasses."""
+    try:
+        bound = variable.__bound__
+    except NameError:
+        # It is imported only for type checkers.
+        return []
+    return [bound] if isinstance(bound, type) and not _has_fields(bound) else []
+
+
+def _has_fields(kind: type) -> bool:
+    return any(hasattr(kind, name) for name in _FIELD_LISTS)
 
 
 def mentions(annotation: Any, matches: AnnotationTest, skips: AnnotationTest | None = None, depth: int = 0) -> bool:
@@ -64,7 +80,7 @@ def is_beyond_json(annotation: Any) -> bool:
 
     if issubclass(kind, (Decimal, UUID, date, time, timedelta, PurePath, Enum, tuple, set, frozenset)):
         return True
-    if kind in STANDARD_DICTS or any(hasattr(kind, name) for name in _FIELD_LISTS):
+    if kind in STANDARD_DICTS or _has_fields(kind):
         return True
     return hasattr(kind, "__get_pydantic_core_schema__") and not only_validates(kind)
 
