@@ -40,7 +40,7 @@ def mounted(app, page):
             page.goto(f"http://127.0.0.1:{listening.getsockname()[1]}/ops/job-queue")
             yield
         finally:
-            page.goto("about:blank")
+            page.close()
             server.should_exit = True
             thread.join()
 
@@ -240,7 +240,8 @@ def test_enqueue_can_be_submitted_again_after_a_lost_response(app, page):
 
 def go_back(page, address):
     """Playwright's `go_back` waits for a load, which a page from the back/forward cache does not have."""
-    page.evaluate("history.back()")
+    with suppress(Exception):  # The page may be replaced before it has answered.
+        page.evaluate("history.back()")
     wait_for(page, f"location.href.endsWith('{address}') && document.readyState === 'complete'")
 
 
