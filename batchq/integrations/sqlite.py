@@ -9,6 +9,8 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
+from contextlib import closing, suppress
+from pathlib import Path
 
 from batchq.system import inherited_files
 
@@ -46,3 +48,19 @@ def lock_inherited_databases() -> None:
     for fd, path in inherited_files.open_paths().items():
         if path in locks:
             fcntl.lockf(fd, fcntl.LOCK_SH | fcntl.LOCK_NB, *locks[path])
+
+
+def merge_logs(databases: list[str]) -> None:
+    """Call after the master has exited. Its locks kept the program's last connection from merging the log at its close.
+
+    Until another connection closes, a copy of the database file alone would lack the program's latest writes.
+    """
+    if not databases:
+        return
+    import sqlite3
+
+    for database in set(databases).difference(wal_databases()):
+        uri = f"{Path(database).as_uri()}?mode=rw"
+        # The program may have deleted it, and another may have locked it.
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, timeout=0, uri=True)) as connection:
+            connection.execute("PRAGMA schema_version")

@@ -82,3 +82,11 @@ def test_forgotten_connection_is_closed_before_the_fork(tmp_path):
 
 def test_writes_survive_the_collection_of_a_forgotten_connection(tmp_path):
     assert run(tmp_path, MAP.format(before="connect()", during="gc.collect()")) == ["(20,)"]
+
+
+@pytest.mark.parametrize("source", [MAP, POOL], ids=["map", "pool"])
+def test_database_file_is_complete_by_itself_after_the_pool(tmp_path, source):
+    """A program may then copy or upload that one file."""
+    source = source.format(before="db = connect()", during="db.close()")
+    move = "os.mkdir('copy'); os.rename('shop.db', 'copy/shop.db'); os.chdir('copy')"
+    assert run(tmp_path, source.replace("count_in", f"{move}\ncount_in")) == ["(20,)"]
