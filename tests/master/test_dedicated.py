@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from batchq.master.control import ask
+from batchq.master.control import NoControl, ask
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Pool, kill
 from tests.support.snippets import FAST_STATUS, HELD, override
@@ -64,7 +64,11 @@ class Service:
 
     def workers(self):
         sockets = list(self.rig.folder.glob("pid*.sock"))
-        return ask(str(sockets[0]), {"do": "status"}, 30)["workers"] if sockets else []
+        try:
+            return ask(str(sockets[0]), {"do": "status"}, 30)["workers"] if sockets else []
+        except NoControl:
+            # The socket's file exists a moment before the master listens on it.
+            return []
 
     def until_groups(self, *names):
         """Wait until exactly these workers are up and staying. Return the pid of one in each group."""
