@@ -17,7 +17,7 @@ from . import scenario_0_4, snapshot
 from .deployment import HERE, RELEASES, Deployment
 
 #: Later releases cannot write the scenarios "0_16" and "0_18", because they convert the cells of imports differently.
-SCENARIOS = ("", "-values", *(f"-0_{minor}" for minor in (*range(5, 13), 17, 19)))
+SCENARIOS = ("", "-values", *(f"-0_{minor}" for minor in (*range(5, 13), 17, 19, 20)))
 SNAPSHOTS = [f"{RELEASES[-1]}-{store}{scenario}" for store in ("spool", "redis") for scenario in SCENARIOS]
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"

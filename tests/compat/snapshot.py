@@ -61,6 +61,8 @@ def store_hashes(deployment):
         "<by-order>": import_hash("by-order", "book"),
         "<by-line>": import_hash("by-line", "book"),
         "<by-report>": import_hash("by-report", "book"),
+        "<by-price>": import_hash("by-price", "save"),
+        "<by-cost>": import_hash("by-cost", "save"),
         "<north>": import_hash("by-owner", "load_rows", "north", {"tenant": "north"}),
         "<south>": import_hash("by-owner", "load_rows", "south", {"tenant": "south"}),
         "<blobs>": hashlib.sha256(blob_store.encode()).hexdigest()[:8],
@@ -109,7 +111,8 @@ def save(name, deployment, client, expected):
     data["files"] = {str(path.relative_to(folder)): path.read_text() for p in patterns for path in folder.glob(p)}
     binary = (path for p in ("queue.corrections/*.rows", "by-*.csv") for path in folder.glob(p))
     data["binary_files"] = {str(path.relative_to(folder)): base64.b64encode(path.read_bytes()) for path in binary}
-    large = (path for p in ("blobs/*", "resume/*", "queue.corrections/*.rows.*") for path in folder.glob(p))
+    patterns = ("blobs/*", "resume/*", "queue.corrections/*.rows.*", "queue.corrections/*.keys")
+    large = (path for p in patterns for path in folder.glob(p))
     data["compressed_files"] = {
         str(path.relative_to(folder)): base64.b64encode(zlib.compress(path.read_bytes())) for path in large
     }
