@@ -103,3 +103,25 @@ def test_cache_in_the_database_of_the_jobs_fails_the_system_check(tmp_path):
         "SILENCED_SYSTEM_CHECKS = ['batchq.E001']",
     ):
         project(tmp_path, shared + remedy).run("manage.py", "check")
+
+
+QUERIES = """
+from django.db import connection, transaction
+from django.test import TransactionTestCase
+from django.test.utils import CaptureQueriesContext
+from batchq.django import app
+
+class Orders(TransactionTestCase):
+    def test_queries(self):
+        with CaptureQueriesContext(connection) as queries, transaction.atomic():
+            connection.cursor().execute("DELETE FROM django_migrations WHERE app = 'none'")
+            app.enqueue("receipt")
+        print(any("batchq_outbox" in one["sql"] or "sqlite_master" in one["sql"] for one in queries))
+"""
+
+
+@pytest.mark.parametrize(("settings", "has_queries"), [("", False), ("BATCHQ['OUTBOX'] = True", True)])
+def test_outbox_adds_queries_to_tests_only_if_the_project_asks_for_it(tmp_path, settings, has_queries):
+    program = project(tmp_path, settings)
+    (tmp_path / "shop/tests.py").write_text(QUERIES)
+    assert str(has_queries) in program.run("manage.py", "test").stdout.split()

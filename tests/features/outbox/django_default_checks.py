@@ -73,6 +73,17 @@ class Transactions(TransactionTestCase):
         self.warnings = self.enterContext(warnings.catch_warnings(record=True))
         warnings.simplefilter("always")
 
+    def test_jobs_are_sent_in_the_order_of_the_commit_hooks(self):
+        seen = []
+        with atomic():
+            write()
+            for number in (0, 2):
+                mail.enqueue(number)
+                mail.enqueue_on_commit(number + 1)
+                transaction.on_commit(lambda: seen.append(stored()))
+            mail.enqueue(4)
+        assert [*seen, stored()] == [[0, 1], [0, 1, 2, 3], [0, 1, 2, 3, 4]]
+
     def check_follows(self, enqueue, count=1):
         app.close()
         self.warnings.clear()
