@@ -255,3 +255,16 @@ def test_job_is_sent_when_the_process_or_the_job_ends_without_ending_the_transac
     program = Program(tmp_path, {"script.py": SCRIPT})
     program.run("script.py")
     assert "second ran" in program.run("-m", "batchq", "start", "script:app", "-n", "1", "--burst").stdout
+
+
+@on_sqlite
+@pytest.mark.parametrize("method", sorted({"delete", "delete_all"}.intersection(vars(orm.Session))))
+def test_job_waits_for_the_deletion_of_an_object_that_another_context_has_loaded(shop, method):
+    """FastAPI runs each synchronous dependency in a context of its own."""
+    with shop.session() as session:
+        order = Context().run(session.get, Order, 1)
+        getattr(session, method)(order if method == "delete" else [order])
+        shop.mail.enqueue("deleted")
+        assert shop.stored() == []
+        session.commit()
+    assert shop.stored() == ["deleted"]
