@@ -1,6 +1,7 @@
 """Credentials stay out of a pool's log, the application's own log, and Sentry."""
 
 import json
+from collections import defaultdict
 
 import pytest
 
@@ -159,3 +160,72 @@ def test_masked_argument_is_in_no_other_text_of_a_pool(tmp_path):
     assert event["contexts"]["batchq"]["job"] == "order" * 4
     assert [error["type"] for error in event["exception"]["values"]] == ["KeyError", "RuntimeError"]
     assert event["exception"]["values"][-1]["stacktrace"]["frames"][-1]["function"] == "log_in"
+
+
+TELEMETRY = """
+import logging, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from batchq import App
+from notes import note
+
+class Transport(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        for item in envelope.items:
+            note(item.type, item.get_bytes().decode())
+
+def own_hook(item, hint):
+    item["attributes"]["copy"] = "copied " + item["attributes"]["key"]
+    return item
+
+sentry_sdk.init(
+    "http://key@127.0.0.1:1/1", transport=Transport, traces_sample_rate=1.0, auto_enabling_integrations=False,
+    integrations=[LoggingIntegration(event_level=logging.ERROR)], before_send_log=own_hook, before_send_span=own_hook,
+)
+app, log = App(), logging.getLogger("shop")
+
+class Refused(Exception):
+    def __init__(self, message, status):
+        super().__init__(message)
+        self.message, self.status = message, status
+
+def is_worth_logging(record):
+    kind, error, _ = record.exc_info
+    if kind is Refused:
+        note("filtered", error.message)
+    return kind is not Refused or error.status != 404
+
+log.addFilter(is_worth_logging)
+
+@app.job(max_attempts=1)
+def sync(api_key: str):
+    with sentry_sdk.start_span(name=f"call {api_key}", attributes={"key": api_key}):
+        sentry_sdk.logger.info(f"sending {api_key}", attributes={"key": api_key})
+    # The application's hook fails for this span.
+    with sentry_sdk.start_span(name=f"other {api_key}"):
+        pass
+    try:
+        raise Refused(f"gone {api_key}", 404)
+    except Refused:
+        log.exception("skipped")
+    raise ExceptionGroup("both", [PermissionError(f"403 for {api_key}")])
+"""
+
+
+def test_spans_logs_filters_and_groups_work_without_the_secret(tmp_path):
+    require("sentry_sdk")
+    import sentry_sdk
+
+    if sentry_sdk.VERSION < "3":
+        pytest.skip("needs sentry-sdk 3")
+    program = Program(tmp_path, {"tasks.py": TELEMETRY})
+    program.run("-c", "from tasks import sync; sync.enqueue('tulip-4711')")
+    console = program.burst().stderr
+    sent = defaultdict(str)
+    for kind, text in program.notes():
+        sent[kind] += text
+    assert "tulip" not in console + repr(sent)
+    assert sent["filtered"] == "gone ***"
+    assert all(text in sent["span"] for text in ("call ***", "copied ***", "other ***"))
+    assert all(text in sent["log"] for text in ("sending ***", "copied ***"))
+    errors = json.loads(sent["event"])["exception"]["values"]
+    assert {error["type"]: error["value"] for error in errors}["PermissionError"] == "403 for ***"
