@@ -36,7 +36,7 @@ def _is_spool(database: str) -> bool:
     return name == "queue.db" and os.path.exists(os.path.join(folder, "FORMAT"))
 
 
-def lock_inherited_databases() -> None:
+def lock_inherited_databases(operation: int = fcntl.LOCK_SH | fcntl.LOCK_NB) -> None:
     """Call in a master, to protect its workers after the program that forked it has closed such a database.
 
     Otherwise that program would delete the log to which they write, and the next one would truncate their memory.
@@ -47,11 +47,15 @@ def lock_inherited_databases() -> None:
         locks[f"{database}-shm"] = _MEMORY_LOCK
     for fd, path in inherited_files.open_paths().items():
         if path in locks:
-            fcntl.lockf(fd, fcntl.LOCK_SH | fcntl.LOCK_NB, *locks[path])
+            fcntl.lockf(fd, operation, *locks[path])
+
+
+def unlock_inherited_databases() -> None:
+    lock_inherited_databases(fcntl.LOCK_UN)
 
 
 def merge_logs(databases: list[str]) -> None:
-    """Call after the master has exited. Its locks kept the program's last connection from merging the log at its close.
+    """Call once the master has no locks. They kept the program's last connection from merging the log at its close.
 
     Until another connection closes, a copy of the database file alone would lack the program's latest writes.
     """

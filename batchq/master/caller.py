@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from batchq.core.util.clock import monotonic
+from batchq.integrations import sqlite
 from batchq.master.lifecycle import FAILED, Lifecycle
 from batchq.master.tasks.base import Access, Task
 from batchq.system.identity import boot_id
@@ -23,6 +24,8 @@ READY = b"\0"
 SUCCEEDED = b"\1"
 #: From the caller: stop when the queues are empty.
 FINISH = b"f"
+#: From the caller: no further job will run, so release the locks of its databases. The master sends it back.
+RELEASE = b"\2"
 #: The interval between checks for other pools.
 CHECK_S = 1.0
 #: How long a caller that has closed the channel may take to end, and how often that is checked.
@@ -74,8 +77,13 @@ class CallerLink(Task):
 
     def _read(self, mask: int) -> None:
         with suppress(OSError):
-            if self._caller.channel.recv(1) == FINISH:
+            request = self._caller.channel.recv(1)
+            if request == FINISH:
                 self._is_finishing = True
+                return
+            if request == RELEASE:
+                sqlite.unlock_inherited_databases()
+                self._caller.send(RELEASE)
                 return
         self._selector.unregister(self._caller.channel)
         self._lifecycle.stop("the caller has left", at_once=True)

@@ -90,3 +90,17 @@ def test_database_file_is_complete_by_itself_after_the_pool(tmp_path, source):
     source = source.format(before="db = connect()", during="db.close()")
     move = "os.mkdir('copy'); os.rename('shop.db', 'copy/shop.db'); os.chdir('copy')"
     assert run(tmp_path, source.replace("count_in", f"{move}\ncount_in")) == ["(20,)"]
+
+
+def test_database_file_is_complete_by_itself_once_the_last_item_has_ended(tmp_path):
+    """`zip` does not read past the last result, so the map's pool is still there."""
+    source = """
+db = connect()
+results = batchq.map(abs, range(20), processes=1)
+with db:
+    db.executemany("INSERT INTO orders VALUES (? + ?)", zip(range(20), results))
+db.close()
+os.mkdir('copy'); os.rename('shop.db', 'copy/shop.db'); os.chdir('copy')
+count_in_another_program()
+"""
+    assert run(tmp_path, source) == ["(20,)"]

@@ -240,3 +240,24 @@ def test_compiled_functions_of_an_installed_package_are_not_reported():
     first, equal, other = (fingerprints.of_item(SeedSequence(seed)) for seed in (1, 1, 2))
     assert first == equal != other
     assert not fingerprints.unknown
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports")
+@pytest.mark.parametrize("source", ["from rules import price", "import rules\nprice = lambda: rules.price()"])
+def test_lazy_import_counts_as_what_it_imports(tmp_path, monkeypatch, source):
+    def digests(price, *, is_used=False):
+        (tmp_path / "rules.py").write_text(f"def price(): return {price}")
+        monkeypatch.delitem(sys.modules, "rules", raising=False)
+        scope = {"__name__": "__main__"}
+        exec(f"lazy {source}\ndef f(x): return price()", scope)
+        if is_used:
+            scope["f"](0)
+        fingerprints = Fingerprints()
+        found = fingerprints.of_function(scope["f"])
+        assert not fingerprints.unknown
+        return found
+
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    assert digests(1) == digests(1, is_used=True) != digests(22)
+    del sys.modules["rules"]
