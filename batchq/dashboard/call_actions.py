@@ -36,7 +36,8 @@ def enqueue(context: Context) -> ActionResult:
         args, kwargs = split({key: one.value for key, one in arguments.items()})
         options: dict[str, Any] = {"queue": params.get("queue"), "priority": priority, "delay": delay}
         ref = app.enqueue(name, args, kwargs, job_id=job_id, when_full="raise", **options)
-    return _describe(ref, job_id)
+    result = _describe(ref, job_id)
+    return result if name in app.registry else _with_omissions(result, "the handler's options or checks")
 
 
 def enqueue_again(context: Context) -> ActionResult:
@@ -50,7 +51,15 @@ def enqueue_again(context: Context) -> ActionResult:
     if len(copy.row) > app.settings.max_payload_bytes:
         raise JobTooLarge(f"This job takes {len(copy.row)} bytes, but max_payload is {app.settings.max_payload_bytes}.")
     sent_id, created, spooled = app.producer.send_one(job.queue, copy, "raise")
-    return _describe(JobRef(app, sent_id, job.queue, created=created, spooled=spooled), job_id)
+    result = _describe(JobRef(app, sent_id, job.queue, created=created, spooled=spooled), job_id)
+    is_complete = job.job in app.registry or app.store.get(job.queue, job.id) is not None
+    return result if is_complete else _with_omissions(result, "its priority, which the history lacks")
+
+
+def _with_omissions(result: ActionResult, omitted: str) -> ActionResult:
+    if not result.changed:
+        return result
+    return result._replace(message=f"{result.message} Without the app's code, it was made without {omitted}.")
 
 
 def _ended_job(context: Context) -> Job:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from batchq.core.formats.checkpoint import parse_checkpoint
-from batchq.core.formats.payload import is_tagged_result, is_typed_result
+from batchq.core.formats.payload import is_tagged_result, is_typed_result, result_suffix
 from batchq.core.formats.record import summarize
 from batchq.core.formats.states import TOTALS, State
 from batchq.core.formats.steps import parse_waits
@@ -230,6 +230,7 @@ def _job(queue: str, columns: tuple[Any, ...]) -> Job:
         result=parse_json(result),
         typed_result=is_typed_result(result),
         tagged_result=is_tagged_result(result),
+        _result_notes=result_suffix(result),
         batch=_typed(batch, str, ""),
         **parse_checkpoint(saved, row.enqueued_ms)._asdict(),
     )

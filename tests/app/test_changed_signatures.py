@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
+from enum import IntEnum
 from typing import TypedDict
 
 import msgspec
@@ -12,6 +13,7 @@ import pytest
 from batchq import App, ConfigError, ResultCode, State, current_job
 from batchq.core.reporting.status import needs_deployment
 from batchq.core.util.json import orjson
+from batchq.core.values.arguments import ArgumentTypes
 
 
 @pytest.fixture
@@ -196,3 +198,15 @@ def test_step_of_a_workflow_may_take_fewer_fields_than_the_result_has(app, jobs)
     jobs.replay(jobs.snapshot(step.id))
     jobs.run_for(120)
     assert step.result(0) == 30
+
+
+def test_renumbered_enum_in_a_key_is_refused():
+    def types_of(plan):
+        def bill(prices: dict[plan, int]): ...
+
+        return ArgumentTypes(bill)
+
+    old, new = IntEnum("Plan", "FREE PRO"), IntEnum("Plan", "FREE TRIAL PRO")
+    row = orjson.loads(b"{" + types_of(old).pack([{old.PRO: 5}], {})[1:])
+    with pytest.raises(ValueError, match="now means TRIAL"):
+        types_of(new).convert(row["args"], {}, row["typed"], validate=False)

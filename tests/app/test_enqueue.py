@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import tracemalloc
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any, TypedDict
@@ -16,7 +17,7 @@ import pytest
 from batchq.app import App
 from batchq.core.formats.states import ResultCode, State
 from batchq.core.util.clock import MAX_FIRE_MS, ManualClock
-from batchq.errors import ConfigError, InternalError
+from batchq.errors import ConfigError, InternalError, JobTooLarge
 from tests.app.helpers import RecordingStore, last_row
 
 
@@ -290,3 +291,16 @@ def test_dict_that_would_arrive_changed_is_refused_with_advice_that_works():
             untyped.enqueue(row)
         app.job(typed).enqueue(row)
     assert seen == [row]
+
+
+@pytest.mark.parametrize("kind", [str, bytes])
+def test_argument_far_beyond_max_payload_is_refused_before_it_is_encoded(app: App, kind: type) -> None:
+    value = "x" * (8 << 20) if kind is str else bytes(8 << 20)
+    tracemalloc.start()
+    try:
+        for args, kwargs in ([value], {}), ([1], {"value": value}):
+            with pytest.raises(JobTooLarge, match=f"over {len(value)} bytes"):
+                app.enqueue("store", args, kwargs)
+        assert tracemalloc.get_traced_memory()[1] < len(value)
+    finally:
+        tracemalloc.stop()

@@ -8,7 +8,7 @@ import pydantic
 import pytest
 
 from batchq import App, JobDead
-from batchq.core.checks.type_check import members_of
+from batchq.core.values.annotations import members_of
 from tests.support.program import Program
 
 type Table[K, V] = dict[K, V]

@@ -6,7 +6,7 @@ from enum import IntEnum
 
 import pytest
 
-from batchq import App, Dead
+from batchq import App, ConfigError, Dead
 from batchq.job import Buried, Edit, pack_error
 from tests.support.dashboard import connect
 
@@ -115,3 +115,79 @@ def test_edit_of_another_field_does_not_give_an_enum_a_new_meaning(app, client, 
                 jobs.run_pending()
         jobs.run_pending()
     assert plans == ["PRO"]
+
+
+def test_secret_default_is_masked_in_its_placeholder(app, client):
+    @app.job(name="fetch")
+    def fetch(password: str = SECRET, url: str = f"https://ann:{SECRET}@example.org", user: str = "ann"): ...
+
+    page = client.html("/enqueue?job=fetch")
+    assert SECRET not in page
+    assert "&#39;ann&#39;" in page
+
+
+def park_after_deployment(app, jobs, function, *args):
+    app.job(name="sync", result=True)(lambda user, host, password: None).options(job_id="one").enqueue(*args)
+    app.registry.clear()
+    app.job(name="sync", result=True)(function)
+    jobs.run_pending()
+    assert app.get("one").state == "delayed"
+
+
+def test_renamed_password_stays_masked_when_a_parameter_is_added(app, client):
+    calls = []
+    with app.testing() as jobs:
+        park_after_deployment(app, jobs, lambda user, host, pw, port: calls.append((pw, port)), "ann", "db", SECRET)
+        assert client.send_form(PAGE, port="22").is_success
+        jobs.run_pending()
+        assert client.send_form(PAGE, port="23").is_success
+        jobs.run_pending()
+        assert calls == [(SECRET, 22), (SECRET, 23)]
+        assert not any(SECRET in client.html(page) for page in (PAGE, "/runs", "/jobs?state=completed"))
+
+
+def test_edit_that_would_show_a_renamed_password_is_refused(app, client):
+    with app.testing() as jobs:
+        park_after_deployment(app, jobs, lambda host, user, pw: None, "ann", "db", SECRET)
+        assert "would become visible" in client.send_form(PAGE, user="bob").text
+        assert SECRET not in client.html(PAGE)
+
+
+def test_values_cannot_move_to_new_positions_without_the_code(app):
+    calls = []
+    with app.testing() as jobs:
+        park_after_deployment(app, jobs, lambda host, port, user, password: calls.append(user), "ann", "db", SECRET)
+        spec = app.registry.get("sync")
+        app.registry.clear()
+        with pytest.raises(ConfigError, match="keywords"):
+            app.requeue("one", args=["db", 22, "ann", SECRET])
+        app.requeue("one", args=[], kwargs={"host": "db", "port": 22, "user": "ann", "password": SECRET})
+        app.registry.register(spec)
+        jobs.run_pending()
+    assert calls == ["ann"]
+
+
+def test_form_without_the_code_keeps_a_mask_and_loses_no_digit(app, client):
+    @app.job(name="pay")
+    def pay(user: str, password: str, amount: Decimal):
+        raise Dead("refused")
+
+    with app.testing() as jobs:
+        pay.options(job_id="one").enqueue("ann", SECRET, Decimal("3.50"))
+        jobs.run_pending()
+        app.registry.clear()
+        url, fields = client.form(PAGE)
+        assert "would lose digits" in client.submit(url, **fields | {"args": '["bob", "***", 4.10]'}).text
+        assert client.submit(url, **fields | {"args": '["bob", "***", "4.10"]'}).is_success
+        assert app.get("one").args == ["bob", SECRET, "4.10"]
+
+
+def test_job_with_a_group_runs_again_without_the_code_only_unchanged(app, client):
+    with app.testing() as jobs:
+        app.job(name="bill", result=True, group=lambda shop: shop)(lambda shop: None).options(job_id="one").enqueue("a")
+        jobs.run_pending()
+        app.registry.clear()
+        url, fields = client.form(PAGE)
+        assert "BATCHQ_APP" in client.submit(url, **fields | {"args": '["b"]'}).text
+        assert client.submit(url, **fields).is_success
+        assert [(job.args, job.group) for job in app.jobs(state="pending")] == [(["a"], "a")]

@@ -7,19 +7,16 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import is_dataclass
-from enum import Enum, EnumType
-from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
+from enum import EnumType
+from types import NoneType
+from typing import Any, NamedTuple, get_args, get_origin
 
 from batchq.core.formats.record import tagged_entry
 from batchq.core.handlers.mistakes import Mistake
 from batchq.core.handlers.registry import HandlerSpec, Registry
 from batchq.core.util import hints
-from batchq.core.values.annotations import JSON_CLASSES, only_validates, targets_of
+from batchq.core.values.annotations import JSON_CLASSES, is_structure, may_fit, members_of
 
-#: This also ends the search in a recursive alias.
-_MAX_DEPTH = 6
 #: The most parameters that one message describes.
 _MAX_NAMED = 10
 _KEYWORD = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
@@ -141,7 +138,7 @@ def _rule_of(annotation: Any, depth: int = 0) -> _Rule:
     if not members:
         return rule
     for kind in JSON_CLASSES:
-        fitting = [one for one in members if _may_fit(kind, get_origin(one) or one)]
+        fitting = [one for one in members if may_fit(kind, get_origin(one) or one)]
         if not fitting:
             rule.suspects[kind] = None
         elif len(fitting) == 1 and (item := _item_annotation(kind, fitting[0])) is not Any:
@@ -151,39 +148,6 @@ def _rule_of(annotation: Any, depth: int = 0) -> _Rule:
     return rule
 
 
-def members_of(annotation: Any, depth: int = 0) -> list[Any]:
-    """Return the alternatives of an annotation, without aliases."""
-    origin, arguments = get_origin(annotation), get_args(annotation)
-    if depth > _MAX_DEPTH:
-        return [Any]
-    if origin in (Union, UnionType):
-        return [member for one in arguments for member in members_of(one, depth + 1)]
-    if origin is Literal:
-        return list(map(type, arguments))
-    if origin is Annotated:
-        return members_of(arguments[0], depth)
-    if targets := targets_of(annotation):
-        return members_of(targets[0], depth + 1)
-    return [annotation]
-
-
-def _may_fit(kind: type, expected: Any) -> bool:
-    if expected is Any or not isinstance(expected, type):
-        return True
-    if hasattr(expected, "__required_keys__"):
-        # A TypedDict, from typing or from typing_extensions.
-        return kind is dict
-    if hasattr(expected, "__get_pydantic_core_schema__") and not is_structure(expected) and only_validates(expected):
-        return True
-    if expected in (float, complex):
-        return issubclass(kind, int | float)
-    try:
-        return issubclass(kind, expected)
-    except TypeError:
-        # Most protocols cannot be tested.
-        return True
-
-
 def _item_annotation(kind: type, annotation: Any) -> Any:
     origin, arguments = get_origin(annotation), get_args(annotation)
     is_list = kind is list and origin in (list, Sequence, Collection, Iterable)
@@ -191,10 +155,3 @@ def _item_annotation(kind: type, annotation: Any) -> Any:
     if arguments and (is_list or is_dict):
         return arguments[-1]
     return Any
-
-
-def is_structure(expected: type) -> bool:
-    """Whether its values are stored as JSON arrays or objects."""
-    if issubclass(expected, str | bytes | bytearray | Enum):
-        return False
-    return issubclass(expected, Iterable) or is_dataclass(expected) or hasattr(expected, "__struct_fields__")

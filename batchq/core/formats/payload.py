@@ -118,6 +118,13 @@ def is_tagged_result(stored: object) -> bool:
     return isinstance(stored, bytes) and TAGGED_RESULT in stored[:2]
 
 
+def result_suffix(stored: object) -> bytes:
+    """Return the notes after a stored result. See `batchq.core.formats.result_notes`."""
+    if isinstance(stored, bytes) and stored.endswith((b" ", b"\t")):
+        return stored[len(stored.rstrip()) :]
+    return b""
+
+
 def result_prefix(*, is_typed: bool, is_tagged: bool) -> bytes:
     return (TYPED_RESULT if is_typed else b"") + (TAGGED_RESULT if is_tagged else b"")
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from batchq.core.formats.blobs import Blobs
 from batchq.core.formats.payload import pack_arguments, pack_fields, pack_parsed_arguments
 from batchq.core.formats.record import BY_NAME_FIELD, NAMES_FIELD, as_tagged, has_policy, has_tags, with_policy
 from batchq.core.handlers.options import (
@@ -30,12 +31,16 @@ When = tuple[int, int | None] | None
 
 NO_AMBIENT = Ambient()
 _NO_POLICY = Policy()
+_TEXTS = frozenset((str, bytes, bytearray))
+#: An argument that is this many times as long as `max_payload` is refused before it is encoded.
+_FAR_BEYOND = 4
 
 
 class JobBuilder:
     """Builds the jobs of one handler with one set of options.
 
-    `pack` serializes the arguments as row fields, and `shrink` makes those shorter if a job is too large.
+    `pack` serializes the arguments as row fields, and `shrink` makes those shorter if a job is too large. `blobs` is
+    given for the calls of an application, whose arguments can have any size.
     """
 
     def __init__(
@@ -47,8 +52,9 @@ class JobBuilder:
         ids: Callable[[], str] = new_id,
         shrink: Callable[[bytes, int], bytes] = lambda packed, excess_bytes: packed,
         names: str = "",
+        blobs: Blobs | None = None,
     ) -> None:
-        self._new_id, self._shrink = ids, shrink
+        self._new_id, self._shrink, self._blobs = ids, shrink, blobs
         self._name, self._options, self._arity, self._pack = name, options, arity, pack
         assert options.keep_ms != "setting"
         #: The start of every row, without the policy and the closing brace.
@@ -81,6 +87,11 @@ class JobBuilder:
         """
         if self._arity is not None:
             self._arity.check(args, kwargs)
+        if self._blobs is not None:
+            for value in (*args, *kwargs.values()) if kwargs else args:
+                # Encoding takes ten times the size of a text, and orjson crashes if it runs out of memory.
+                if type(value) in _TEXTS and len(value) > _FAR_BEYOND * max_payload and not self._blobs.folder():
+                    raise self._too_large(f"over {len(value)}", max_payload)
         options, packed = self._options, self._pack(args, kwargs)
         delay_ms, fire_ms = when or (options.delay_ms, options.fire_ms)
         start = self._start_with_names if args else self._start
@@ -103,11 +114,14 @@ class JobBuilder:
         start = as_tagged(row.removesuffix(packed))
         shrunk = start + self._shrink(packed, len(start) + len(packed) - max_payload)
         if len(shrunk) > max_payload:
-            raise JobTooLarge(
-                f"{self._name}: this job takes {len(row)} bytes, but max_payload is {max_payload}. "
-                "Store the data elsewhere and pass a reference, or raise max_payload. For enqueue, you can set blobs."
-            )
+            raise self._too_large(str(len(row)), max_payload)
         return shrunk
+
+    def _too_large(self, size: str, max_payload: int) -> JobTooLarge:
+        return JobTooLarge(
+            f"{self._name}: this job takes {size} bytes, but max_payload is {max_payload}. "
+            "Store the data elsewhere and pass a reference, or raise max_payload. For enqueue, you can set blobs."
+        )
 
 
 def call_id_field(call_id: str = "") -> bytes:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
@@ -20,6 +21,7 @@ from batchq.core.reporting.masking import (
     REQUEST_KEYS,
     hide_arguments,
     is_secret_header,
+    is_secret_name,
     mask,
     mask_passwords,
     mask_positional,
@@ -172,6 +174,19 @@ def with_names(job: Job, registry: Registry | None) -> Job:
         return job
     names = registry.types_of(job.job).positional
     return replace(job, _names=names) if secret_positions(names) else job
+
+
+def names_after_edit(job: Job, count: int, registry: Registry) -> str:
+    """Return the parameters that new positional values are meant for. A worker with another order parks the job."""
+    types = registry.types_of(job.job)
+    names = types.positional.split()
+    try:
+        types.check_names(job._names, count)
+    except TypeError:
+        return types.positional
+    # A renamed parameter keeps its stored name, if that is what masks its value.
+    pairs = zip_longest(job._names.split(), names, fillvalue="")
+    return " ".join(old if not new or is_secret_name(old) else new for old, new in pairs)
 
 
 def masked_call(job: Job) -> tuple[list[Any], dict[str, Any], Secrets]:

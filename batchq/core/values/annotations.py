@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from enum import Enum
 from types import UnionType
-from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 JSON_CLASSES = (str, int, float, bool, list, dict)
 #: The subclasses that an annotation can restore.
 STANDARD_DICTS = (Counter, OrderedDict, defaultdict)
 #: An attribute of each kind of class with fields.
 _FIELD_LISTS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
+
+#: This also ends the search in a recursive alias.
+_MAX_DEPTH = 6
 
 AnnotationTest = Callable[[Any], bool]
 
@@ -61,7 +65,7 @@ def mentions(annotation: Any, matches: AnnotationTest, skips: AnnotationTest | N
         inner = tuple(get_type_hints(annotation).values())
     else:
         inner = (*targets_of(annotation), *get_args(annotation))
-    return depth < 6 and any(mentions(one, matches, skips, depth + 1) for one in inner)
+    return depth < _MAX_DEPTH and any(mentions(one, matches, skips, depth + 1) for one in inner)
 
 
 def is_beyond_json(annotation: Any) -> bool:
@@ -122,3 +126,47 @@ def needs_pydantic(annotation: Any) -> bool:
     if hasattr(annotation, "__pydantic_validator__") or hasattr(annotation, "__get_pydantic_core_schema__"):
         return True
     return type(annotation).__module__.startswith(("pydantic", "annotated_types"))
+
+
+def members_of(annotation: Any, depth: int = 0) -> list[Any]:
+    """Return the alternatives of an annotation, without aliases."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if depth > _MAX_DEPTH:
+        return [Any]
+    if origin in (Union, UnionType):
+        return [member for one in arguments for member in members_of(one, depth + 1)]
+    if origin is Literal:
+        return list(map(type, arguments))
+    if origin is Annotated:
+        return members_of(arguments[0], depth)
+    if targets := targets_of(annotation):
+        return members_of(targets[0], depth + 1)
+    return [annotation]
+
+
+def may_fit(kind: type, expected: Any) -> bool:
+    if expected is Any or not isinstance(expected, type):
+        return True
+    if hasattr(expected, "__required_keys__"):
+        # A TypedDict, from typing or from typing_extensions.
+        return kind is dict
+    if hasattr(expected, "__get_pydantic_core_schema__") and not is_structure(expected) and only_validates(expected):
+        return True
+    if expected in (float, complex):
+        return issubclass(kind, int | float)
+    try:
+        return issubclass(kind, expected)
+    except TypeError:
+        # Most protocols cannot be tested.
+        return True
+
+
+def is_structure(expected: type) -> bool:
+    """Whether its values are stored as JSON arrays or objects."""
+    if issubclass(expected, str | bytes | bytearray | Enum):
+        return False
+    return issubclass(expected, Iterable) or is_dataclass(expected) or hasattr(expected, "__struct_fields__")
+
+
+def allows_text(annotation: Any) -> bool:
+    return any(may_fit(str, get_origin(one) or one) for one in members_of(annotation))

@@ -150,7 +150,7 @@ def test_next_file_is_refused_without_the_app_that_converted_the_last(place):
     shop.send(text, only_changed=True)
     assert shop.work() == [(3, False)]
     place.run(*command, "--restart").ended(0)
-    assert shop.work() == [("1", "no"), ("2", "no"), ("3", "no")]
+    assert shop.work() == [(1, False), (2, False), (3, False)]
 
 
 def test_ambiguous_column_refuses_the_file(shop):

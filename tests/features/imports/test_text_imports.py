@@ -92,7 +92,7 @@ def test_repeated_file_gets_no_advice_to_restart_before_its_next_version(shop):
 
 def test_next_version_of_a_file_that_had_text_is_converted(shop):
     shop.deploy(PARAMETERS, conversion=Conversion.NONE).send(rows("csv", ["8,50"]))
-    assert shop.work() == [("0", "8,50", "red")]
+    assert shop.work() == [(0, Decimal("8.50"), Color.RED)]
     assert shop.deploy(PARAMETERS).send(rows("csv", ["9,50"])).mistakes == []
     assert shop.work() == [(0, Decimal("9.50"), Color.RED)]
 
@@ -129,9 +129,9 @@ def test_table_uses_the_annotations_and_keeps_the_other_types(place):
     assert sorted(shop.work()) == [("Ada", date(2026, 1, 31), 1.5), ("Grace", date(2026, 2, 28), 2.5)]
 
 
-def test_waiting_jobs_keep_their_arguments(shop):
-    shop.deploy(PARAMETERS, conversion=Conversion.NONE).send(rows("csv", ["1.200"]))
-    assert shop.deploy(PARAMETERS).work() == [("0", "1.200", "red")]
+def test_waiting_job_runs_only_if_its_text_has_one_meaning(shop):
+    shop.deploy(PARAMETERS, conversion=Conversion.NONE).send(rows("csv", ["1.200", "1.2"]))
+    assert shop.deploy(PARAMETERS).work() == [(1, Decimal("1.2"), Color.RED)]
 
 
 @pytest.mark.parametrize("header", [True, False])

@@ -6,8 +6,9 @@ import re
 import sqlite3
 import struct
 from contextlib import closing
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -58,6 +59,10 @@ def fill(folder, rng, monkeypatch):
     def price(amount: Decimal) -> Decimal:
         return amount
 
+    @app.job(name="due", result="1d")
+    def due() -> datetime:
+        return datetime(2030, 3, 28, 9, tzinfo=ZoneInfo("Europe/Berlin"))
+
     @app.job(name="die")
     def die(text):
         current_job().checkpoint(text)
@@ -75,8 +80,9 @@ def fill(folder, rng, monkeypatch):
             typed.enqueue(amount, rng.randbytes(4))
             price.enqueue(amount)
             die.enqueue(a_text(rng))
+        due.enqueue()
         jobs.run_pending()
-        assert app.store.stats("default").counts["completed"] == 45
+        assert app.store.stats("default").counts["completed"] == 46
 
 
 def contents(folder):
