@@ -17,12 +17,16 @@ from batchq.core.settings.dedicated import MAIN
 from batchq.core.util.clock import monotonic, monotonic_ns
 from batchq.integrations import multiprocessing
 from batchq.integrations.numeric import numba_uses_gnu_openmp
+from batchq.master.places import with_last_place
 from batchq.stores.recovery import Death
 from batchq.system import scoreboard
 from batchq.system.memory import hint
 from batchq.system.scoreboard import HandlerCall, ScoreboardEntry, Slot
-from batchq.worker import wakeups
+from batchq.worker import sampler, wakeups
 from batchq.worker.base import DESCRIPTORS_CLOSED, ORDER_SIGNAL
+
+#: How long the master waits for a sample before it kills a worker for its memory.
+SAMPLE_WAIT_S = 0.05
 
 
 @dataclass(slots=True)
@@ -86,6 +90,10 @@ class Child:
         """Return the handler calls that are in progress."""
         return [run for _, run in self.slot.in_progress()]
 
+    def runs_at_death(self) -> list[HandlerCall]:
+        """Return the calls that were in progress, each with its last place."""
+        return [with_last_place(entry, run, self.slot) for entry, run in self.slot.in_progress()]
+
     def intact_runs(self) -> list[HandlerCall]:
         """Return the calls in progress, except those whose record is only partly written."""
         return [run for run in self.runs() if not run.torn]
@@ -96,7 +104,8 @@ class Child:
         A call that never received its interrupt may only have waited for a job that blocked the whole worker.
         """
         now_ns = monotonic_ns()
-        interrupted = [run for entry, run in self.slot.in_progress() if run.number in (entry.heard, self.culprit)]
+        numbers = {self.culprit, *(entry.heard for entry, _ in self.slot.in_progress())}
+        interrupted = [run for run in self.runs_at_death() if run.number in numbers]
         return tuple(run for run in interrupted if 0 < run.timeout_ms * 1_000_000 < now_ns - run.started_ns)
 
     def last_runs(self) -> tuple[HandlerCall, ...]:
@@ -106,9 +115,19 @@ class Child:
 
     def wake(self) -> None:
         """Make the worker read its scoreboard slot, without disturbing a handler."""
+        self._send(wakeups.REQUEST)
+
+    def _send(self, request: bytes) -> None:
         # The pipe is only full or closed if the worker is suspended or has exited.
         with contextlib.suppress(OSError):
-            os.write(self.requests_fd, wakeups.REQUEST)
+            os.write(self.requests_fd, request)
+
+    def wait_for_sample(self) -> None:
+        """Have the worker record where its jobs are, including those that are too short to have been sampled."""
+        due_ns, deadline = self.slot.sample_due_ns, monotonic() + SAMPLE_WAIT_S
+        self._send(sampler.REQUEST)
+        while due_ns and self.slot.sample_due_ns == due_ns and monotonic() < deadline:
+            time.sleep(0.001)
 
     def signal_interrupt(self) -> None:
         """Make the worker act on an interrupt request."""
@@ -117,6 +136,8 @@ class Child:
     def interrupt(self, entry: ScoreboardEntry, run: HandlerCall, request: int) -> None:
         """Send TIMED_OUT, CANCEL or INTERRUPT to one run."""
         self.interrupted_at[run.number] = monotonic()
+        # The call may end without a traceback.
+        self._send(sampler.REQUEST)
         entry.request_interrupt(run.number, request)
         self.signal_interrupt()
 

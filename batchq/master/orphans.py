@@ -32,7 +32,7 @@ from batchq.core.util.clock import monotonic
 from batchq.errors import ConfigError
 from batchq.master.tasks.base import Task
 from batchq.system.parent import start_time_of
-from batchq.system.scoreboard import HandlerCall, Owner, Scoreboard
+from batchq.system.scoreboard import HandlerCall, Owner, Scoreboard, Slot
 
 #: A killed process exits within this time, unless it is blocked in the kernel.
 GONE_S = 5.0
@@ -61,7 +61,11 @@ def kill_leftovers(board: Scoreboard, me: Owner, path: str) -> list[Leftover]:
     if is_same_boot:
         _kill_all(_workers(board), owner)
     used = (slot for slot in slots if slot.worker)
-    return [Leftover(slot.worker, tuple(run for _, run in slot.in_progress())) for slot in used]
+    return [Leftover(slot.worker, tuple(_runs_left_in(slot))) for slot in used]
+
+
+def _runs_left_in(slot: Slot) -> list[HandlerCall]:
+    return [run._replace(last_place=entry.last_seen(run.number, with_age=False)) for entry, run in slot.in_progress()]
 
 
 def kill_orphans(board: Scoreboard, pid: int, birth: int) -> None:

@@ -130,7 +130,8 @@ class Attempts:
         if batch is not None and self._departure.must_exit:
             self._restore_timeout(batch, outcomes)
         ends = zip(group, outcomes, strict=True)
-        return [enforce_timeout(self._runner, self.request, job, outcome) for job, outcome in ends]
+        place = self._slot.last_seen(self._slot.heard)
+        return [enforce_timeout(self._runner, self.request, job, outcome, place) for job, outcome in ends]
 
     def _clean_up_after_interrupt(
         self, group: Sequence[Prepared], outcomes: Sequence[Outcome], batch: BatchCall | None

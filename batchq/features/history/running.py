@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from batchq.core.formats.checkpoint import parse_logs
 from batchq.core.formats.states import State
+from batchq.core.reporting.places import Place
 from batchq.core.storage.store import Store
 from batchq.job import Job
 from batchq.stores.lists import SharedLists
@@ -18,6 +19,10 @@ class Running(NamedTuple):
     started_ms: int | None
     running_ms: int | None
     logs: tuple[str, ...]
+    place: Place | None = None
+
+    def as_dict(self) -> dict[str, Any]:
+        return self._asdict() | {"place": self.place.as_dict() if self.place else None}
 
 
 def running_attempt(store: Store, job: Job) -> Running | None:
@@ -26,14 +31,14 @@ def running_attempt(store: Store, job: Job) -> Running | None:
         return None
     [record] = store.checkpoints(job.queue, [job.id])
     logs = parse_logs(record, job.enqueued_ms, job.attempts)
-    if (times := _reported(store, job)) is None:
+    if (reported := _reported(store, job)) is None:
         return Running(None, None, logs)
-    at_ms, running_ms = times
-    return Running(at_ms - running_ms, running_ms + max(0, store.now_ms() - at_ms), logs)
+    at_ms, running_ms, place = reported
+    return Running(at_ms - running_ms, running_ms + max(0, store.now_ms() - at_ms), logs, place)
 
 
-def _reported(store: Store, job: Job) -> tuple[int, int] | None:
-    """Return the time of the report that has the job, and how long it had run by then."""
+def _reported(store: Store, job: Job) -> tuple[int, int, Place | None] | None:
+    """Return the time of the report that has the job, how long it had run by then, and where it was."""
     for master in SharedLists(store).masters or ():
         # A report can be damaged.
         with suppress(LookupError, TypeError, ValueError):
@@ -43,7 +48,7 @@ def _reported(store: Store, job: Job) -> tuple[int, int] | None:
                     continue
                 # A batch handler's call is named after its first job, and covers all that its worker holds.
                 if is_same or (call["batch"] and _is_active(store, job, call)):
-                    return int(master["at_ms"]), int(call["running_ms"])
+                    return int(master["at_ms"]), int(call["running_ms"]), Place.of(call)
     return None
 
 

@@ -15,8 +15,8 @@ from batchq.master.tasks.stacks import Dumps
 
 #: A job is reported if two consecutive checks find it in the same wait.
 CHECK_S = 10.0
-#: The thread that answers requests for stacks reads a pipe, and the helper thread waits with a timeout.
-_OWN_THREADS = 2
+#: The thread that answers requests for stacks reads a pipe, and the helper and the sampler wait with a timeout.
+_OWN_THREADS = 3
 _FUTEX_PRIVATE_FLAG = 128
 
 

@@ -114,6 +114,7 @@ def _enforce_memory(child: Child, max_bytes: int) -> None:
     if rss > max_bytes and child.killed_for is None:
         text = f"killed: its memory of {rss >> 20} MiB was above max_rss_hard ({max_bytes >> 20} MiB)"
         log.event("error", "killed", worker=child.slot.worker, why=text, **run_keys(child.runs()))
+        child.wait_for_sample()
         child.kill(Death("crashed", text))
 
 

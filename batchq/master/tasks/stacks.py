@@ -3,6 +3,8 @@
 The master sends a request through a pipe, and a thread of the worker writes the stacks to a file that the master holds.
 That thread has the GIL, so no stack changes meanwhile. Only if a handler never releases the GIL does the master send a
 signal for faulthandler. That is the last resort, because reading the stacks of running threads can crash the worker.
+
+The same pipe carries requests to `worker.sampler`, which finds the places of long jobs and never needs that signal.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from batchq.master.child import Child, is_stopped, run_keys, signal_one
 from batchq.master.pool import Pool
 from batchq.master.tasks.base import Task
 from batchq.system.files import unnamed_file
-from batchq.worker import wakeups
+from batchq.worker import sampler, wakeups
 
 #: Handled by faulthandler, without the interpreter.
 STACKS_SIGNAL = signal.SIGUSR2
@@ -41,8 +43,8 @@ _REQUEST = b"?"
 
 _THREAD = re.compile(r"(?:Current thread|Thread) (0x[0-9a-f]+).*:")
 _CALL = re.compile(r'  File "(.*)", line (\d+) in (.*)')
-#: The thread that answers.
-_OWN = re.compile(r"_answer [^<]*\bstacks\.py:")
+#: The thread that answers, and the sampler.
+_OWN = re.compile(r"_answer [^<]*\bstacks\.py:|.*\b_run [^<]*\bbatchq/worker/sampler\.py:")
 
 
 def new_file() -> int:
@@ -63,6 +65,8 @@ def _answer(fd: int, requests: int) -> None:
     while received := os.read(requests, 4096):
         if wakeups.REQUEST in received:
             wakeups.deliver()
+        if sampler.REQUEST in received:
+            sampler.request_sample()
         if _REQUEST in received:
             faulthandler.dump_traceback(file=fd, all_threads=True)
             os.write(fd, _END)

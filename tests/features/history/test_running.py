@@ -65,7 +65,8 @@ def test_show_describes_only_the_current_attempt(run, scene):
     assert "page 7" in out
     scene.store.acknowledge("default", worker, [Released(claim)])
     scene.store.claim("default", worker, 1, 0)
-    assert run("show", "j", "--json").ended(0).json["running"] == {"started_ms": None, "running_ms": None, "logs": []}
+    running = run("show", "j", "--json").ended(0).json["running"]
+    assert running == {"started_ms": None, "running_ms": None, "logs": [], "place": None}
 
 
 def test_job_page_hides_the_log_if_the_hook_redacts_the_job():
