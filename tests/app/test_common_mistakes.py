@@ -135,7 +135,7 @@ def test_ingress_headers_must_be_a_list():
 @pytest.mark.parametrize("allow", ["127.0.0.1", ip_network("127.0.0.0/8")])
 def test_allow_takes_one_network(allow):
     require("aiohttp", "certifi")
-    from batchq.webhooks.guard import networks
+    from batchq.webhooks.urls import networks
 
     assert networks(allow) == (ip_network(allow),)
 

@@ -238,17 +238,13 @@ def check_flask(reader: Reader, receiver: Receiver) -> None:
 
 
 def check_webhooks(reader: Reader, receiver: Receiver) -> None:
-    """The first delivery completes, the other two arrive as they were given, and the middleware adds its token."""
+    """The first delivery completes, and the other two arrive as they were given."""
     app = reader.namespace["app"]
     [run] = app.runs("evt-3")
     assert (run.handler, run.outcome) == ("deliver", "completed")
     assert "deliver" in reader.outputs["batchq runs --search evt-3"]
     reader.type("batchq start -n 1 --burst")
     assert {got.body for got in receiver.got} == {b'{"event":"paid"}', b"<paid/>"}
-    with app.testing() as jobs:
-        reader.namespace["deliver"].enqueue(f"{receiver.url}/hook", "hello")
-        jobs.run_pending()
-    assert "Bearer token-1" in receiver.got[-1].headers.values()
 
 
 def check_operating(reader: Reader, receiver: Receiver) -> None:

@@ -95,6 +95,7 @@ def limits():
         constants("features.imports.corrections.spreadsheet", "MAX_CELL"),
         constants("features.imports.packs", "MAX_ROWS", "MAX_BYTES"),
         constants("webhooks.handler", "PER_HOST"),
+        constants("webhooks.addresses", "MAX_PART"),
         [import_module("batchq.ingress.sources").Source.__dataclass_fields__["max_body"].default],
         constants("ingress.signatures", "TOLERANCE_S"),
         constants("ingress.web", "MAX_CALLS"),

@@ -3,6 +3,7 @@
 import pytest
 
 from batchq import App, ConfigError
+from batchq.job import Retried, pack_error
 from batchq.webhooks import register
 from tests.support.dashboard import connect
 from tests.webhooks.deliveries import open_circuits
@@ -59,3 +60,20 @@ def test_dashboard_retries_the_deliveries_of_the_circuit_that_it_closes():
 def test_url_needs_the_delivery_handler():
     with pytest.raises(ConfigError, match="BATCHQ_APP"):
         App("memory:").close_circuit(URL, "webhooks")
+
+
+def test_closing_without_the_app_says_that_failed_jobs_still_wait(scene, run, url, caplog):
+    circuit = "deliver:127.0.0.1:80"
+    scene.pending("other", "webhooks")
+    scene.store.cancel("webhooks", ["other"])
+    assert run("limits", "close", "webhooks", circuit).ended(0).err == ""
+    worker, claim = scene.active("one", "webhooks")
+    error = pack_error("DeliveryFailed", "503", attempt=1, at_ms=scene.store.now_ms(), worker=worker, trace="")
+    scene.store.acknowledge("webhooks", worker, [Retried(claim, 3_600_000, 5, error)])
+    run("limits", "close", "webhooks", circuit).ended(0, "Failed jobs of deliver still wait", "`batchq resend`")
+    assert run("limits", "close", "webhooks", "other:key").ended(0).err == ""
+    with App(url) as bare, connect(bare) as client:
+        assert bare.close_circuit(circuit, "webhooks") == 0
+        assert "still wait" in caplog.text
+        bare.open_circuit(circuit, "webhooks")
+        assert "still wait" in client.press("/limits", "Close circuit")

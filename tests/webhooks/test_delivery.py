@@ -16,7 +16,8 @@ from batchq.core.formats.states import State
 from batchq.core.util.durations import retry_after_s
 from batchq.ingress.signatures import verify_standard
 from batchq.webhooks import Blocked, host_of, register
-from batchq.webhooks.guard import Guard, check_url, is_public
+from batchq.webhooks.guard import Guard, is_public
+from batchq.webhooks.urls import check_url
 from tests.support.dependencies import require
 from tests.support.receiver import Receiver
 from tests.support.servers import free_port

@@ -13,9 +13,12 @@ from batchq.errors import ConfigError
 
 
 def check_pool(registry: Registry, settings: Settings) -> None:
-    """Raise ConfigError if a pool cannot have the workers that its settings ask for."""
+    """Raise ConfigError if a pool cannot have the workers that its settings ask for, or cannot deliver webhooks."""
     _check_dedicated(registry, settings)
     _check_concurrency(registry, settings)
+    for delivery in registry.deliveries.values():
+        # This also lets forked workers share the client.
+        delivery.load()
 
 
 def _check_dedicated(registry: Registry, settings: Settings) -> None:

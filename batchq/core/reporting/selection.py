@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -38,6 +39,10 @@ def host_part(host: str) -> str:
 def _last_event_ms(job: Outline) -> int:
     """Return when a job that is not dead last failed. For any other job, return the time of its state."""
     return job.failed_ms if job.kind and job.state is not State.DEAD else job.since_ms
+
+
+def _show_instant(at_ms: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(max(at_ms, 0) // 1000))
 
 
 def _spellings_of_host(host: str) -> set[str]:
@@ -289,7 +294,7 @@ class Selection:
     With a tuple of these, all must match.
     """
     endpoint: str | None = None
-    """The URL of a webhook delivery."""
+    """The URL of a webhook delivery, or the "CUSTOMER:ID" of a published one."""
     short_names: bool = False
     """Whether `job` may omit the module, so that "send" also matches shop.tasks.send."""
     suspended: bool | None = None
@@ -298,6 +303,8 @@ class Selection:
     """The job is "sleeping", "waiting" for a signal, or "parked" until a deployment brings code that can run it."""
     waits_for: str | None = None
     """The name of a signal that the job waits for."""
+    since_at_ms: int | None = None
+    """Like `since_ms`, but an instant, in milliseconds since the Unix epoch."""
 
     def __post_init__(self) -> None:
         for name in ("job", "error", "host", "group", "batch", "search"):
@@ -347,6 +354,8 @@ class Selection:
         if self.older_than_ms is not None and job.since_ms > now_ms - self.older_than_ms:
             return False
         if self.since_ms is not None and _last_event_ms(job) < now_ms - self.since_ms:
+            return False
+        if self.since_at_ms is not None and _last_event_ms(job) < self.since_at_ms:
             return False
         if (self.error is not None or self.group is not None) and not self._wants_failure(job):
             return False
@@ -428,6 +437,7 @@ class Selection:
             "containing": None if self.search is None else repr(self.search),
             "on host": self.host,
             "since": None if self.since_ms is None else f"{show_duration(self.since_ms)} ago",
+            "from": None if self.since_at_ms is None else f"{_show_instant(self.since_at_ms)} on",
             "older than": None if self.older_than_ms is None else show_duration(self.older_than_ms),
             "due within": None if self.due_ms is None else show_duration(self.due_ms),
             "that are": {None: None, True: "suspended", False: "not suspended"}[self.suspended],

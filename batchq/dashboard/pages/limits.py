@@ -11,6 +11,7 @@ from starlette.exceptions import HTTPException
 from batchq.admin import herd
 from batchq.admin.overview import list_limiters, urgency
 from batchq.backoff import exponential, fixed, full_jitter
+from batchq.client.circuits import delivery_handlers
 from batchq.core.reporting.masking import mask_text
 from batchq.core.storage.gates import GateState, Limiter
 from batchq.dashboard import charts
@@ -73,12 +74,16 @@ def require_limiter(context: Context) -> Limiter:
     return limiter
 
 
+def _table(context: Context, rows: list[ShownLimiter]) -> Values:
+    return {"rows": rows, "_delivery_handlers": partial(delivery_handlers, context.app.registry)}
+
+
 def limits(context: Context) -> Values:
     query = partial(context.each_queue, partial(list_limiters, context.store))
     values = context.paged(
         sorted(chain(*context.cached(("limits", *context.shown_queues), query).values()), key=urgency)
     )
-    return values | {"rows": [show_limiter(context, one) for one in values["rows"]]}
+    return values | _table(context, [show_limiter(context, one) for one in values["rows"]])
 
 
 def limit(context: Context) -> Values:
@@ -89,8 +94,7 @@ def limit(context: Context) -> Values:
     shown = show_limiter(context, limiter)
     # An address with the key stays valid after the job has started.
     has_better_address = "id" in context.params and "key" in shown.params
-    return {
-        "rows": [shown],
+    return _table(context, [shown]) | {
         "ids": ids,
         "_redirect": has_better_address and url("limit", queue=shown.queue, **shown.params),
     }
