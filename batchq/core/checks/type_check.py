@@ -101,6 +101,11 @@ class TypeCheck:
             rule = item_rule
         return None
 
+    def is_converted(self, mismatch: Mismatch, *, is_imported: bool) -> bool:
+        """Whether a worker gives this argument its annotated type, or else parks the job."""
+        is_text_cell = is_imported and mismatch.received is str and not mismatch.is_item
+        return mismatch.parameter in self._spec.restores or (is_text_cell and not self._spec.has_validate)
+
     def mistake(self, found: Sequence[Mismatch]) -> Mistake:
         name = self._spec.name
         listed = ", ".join(map(str, found[:_MAX_NAMED]))
@@ -128,7 +133,7 @@ def wrong_types(registry: Registry, name: str, args: Sequence[Any], kwargs: Mapp
         return None
     spec = registry.get(name)
     check = TypeCheck(spec, registry)
-    found = [one for one in check.find(args, kwargs) if one.parameter not in spec.restores]
+    found = [one for one in check.find(args, kwargs) if not check.is_converted(one, is_imported=False)]
     return check.mistake(found) if found else None
 
 

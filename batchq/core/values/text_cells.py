@@ -1,4 +1,4 @@
-"""Converts the cells that an import has left as they were, because it had no app or a list of types."""
+"""Converts the cells that an import has left as they were, usually because it had no app."""
 
 from __future__ import annotations
 
@@ -54,6 +54,6 @@ class CellReader:
         if type(cell) is str and isinstance(value, Number | timedelta) and AMBIGUOUS_POINT.fullmatch(cell):
             raise ValueError(
                 f"{path}: the point may separate thousands. If it is a decimal point, give the handler validate=True. "
-                "Otherwise import the file with --app and without --types."
+                "Otherwise import the file with --app."
             )
         return value

@@ -83,11 +83,9 @@ def test_path_that_had_the_annotated_types_needs_no_option_afterwards(shop):
     assert shop.work() == [(1, Decimal(1200), Color.RED)]
 
 
-def test_repeated_file_gets_no_advice_to_restart_before_its_next_version(shop):
+def test_repeated_file_gets_no_warning_of_text_that_the_worker_converts(shop):
     shop.deploy(PARAMETERS, conversion=Conversion.NONE, validate=True).send(rows("csv", ["8,50"]), **HANDLER)
-    [mistake] = shop.deploy(PARAMETERS).send(rows("csv", ["8,50"]), only_changed=True).mistakes
-    assert "next version" in mistake
-    assert "--restart" not in mistake
+    assert shop.deploy(PARAMETERS).send(rows("csv", ["8,50"]), only_changed=True).mistakes == []
 
 
 def test_next_version_of_a_file_that_had_text_is_converted(shop):
