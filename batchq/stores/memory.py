@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import sqlite3
 import threading
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 from batchq.core.storage.store import RetentionPeriods, StoreInfo, Traits
@@ -35,7 +37,7 @@ class MemoryDatabase:
         #: Notifications that found no armed waiter.
         self.undelivered: set[tuple[Notification, str]] = set()
         with _LOCK:
-            self._db = connect_in_memory()
+            self._db = connect_in_memory(_empty_database())
         # The application's exit handlers may still use the store.
         weakref.finalize(self, self._db.close).atexit = False
 
@@ -149,3 +151,13 @@ class MemoryStore(SqlStore):
 
     def close(self) -> None:
         """Keep the jobs, so that they can be inspected after a test harness has closed."""
+
+
+@cache
+def _empty_database() -> sqlite3.Connection:
+    """Each test has a store, and copying the tables halves the time of a short test."""
+    db = connect_in_memory()
+    # Python warns of a connection that is never closed. A later exit handler gets a new one.
+    atexit.register(db.close)
+    atexit.register(_empty_database.cache_clear)
+    return db
