@@ -67,8 +67,8 @@ def _ended_job(context: Context) -> Job:
     job = context.raw_store.get(context.queue, job_id)
     if job is not None and job.state is State.COMPLETED:
         why = run_again.why_not_repeatable(context, job)
-    elif runs := context.runs(RunFilter(job_id=job_id, queue=context.queue, removals=True), 1):
-        job, why = run_again.recorded_call(context, runs[0])
+    elif runs := context.runs(RunFilter(job_id=job_id, queue=context.queue, removals=True), 2):
+        job, why = run_again.recorded_call(context, runs)
     else:
         raise ConfigError("The history no longer has this job.")
     if why:
@@ -92,7 +92,7 @@ def _describe(ref: JobRef[Any], job_id: str) -> ActionResult:
     return ActionResult(f"Nothing was enqueued, because job {ref.id} has the same unique key.", changed=False)
 
 
-def edit(context: Context) -> str:
+def edit(context: Context) -> str | ActionResult:
     """Requeue a dead or parked job with other arguments."""
     job = context.raw_store.get(context.queue, context.required("id"))
     if job is None or not is_editable(job):
@@ -105,4 +105,5 @@ def edit(context: Context) -> str:
     code = context.app._requeue(job.id, job.queue, Edit(call.args, call.kwargs, restart, call.typed))
     if code is not ResultCode.OK:
         raise ConfigError(f"The job was not requeued: it has {NOT_REQUEUED}.")
-    return "Requeued the job with its new arguments."
+    message = "Requeued the job with its new arguments."
+    return ActionResult(f"{message} {warning}", changed=False) if (warning := form.other_code_warning()) else message

@@ -399,6 +399,26 @@ def test_refresh_keeps_the_state_on_which_the_jobs_page_opened(app, page):
         assert dead.id in page.inner_text("tbody")
 
 
+def test_job_that_dies_again_can_be_edited_again_on_the_same_page(app, page):
+    def edit_and_run(route):
+        reply = route.fetch()
+        jobs.run_pending()
+        route.fulfill(response=reply)
+
+    with app.testing() as jobs, mounted(app, page):
+        app.die.options(job_id="one").enqueue("first")
+        jobs.run_pending()
+        page.goto(f"{page.url}job?id=one")
+        # The page never sees the job while it is pending.
+        page.route("**/actions/edit*", edit_and_run)
+        for text in ("second", "third"):
+            page.click("summary >> text=Edit and requeue")
+            page.fill(".argument textarea", text)
+            page.click("text=Requeue with these arguments")
+            page.wait_for_selector("details:not([open]) > summary >> text=Edit and requeue")
+            assert app.get("one").args == [text]
+
+
 def test_password_stays_masked_after_each_way_of_editing(page, run, url):
     secrets, calls = ["vK7pQ2wZ9x", "Hn4bT8cY1m"], []
 

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TypedDict
 
+import pytest
+
 from batchq.cli.schedules import _state
 from batchq.dashboard import graph
 from batchq.features.history import samples
@@ -21,12 +23,54 @@ def test_a_list_and_its_action_select_the_same_jobs(app, jobs, client):
 
 
 def test_an_error_group_lists_its_different_messages(app, jobs, client):
-    app.die.enqueue_many([("HTTP 404",), ("HTTP 503",), ("HTTP 503",)])
+    app.die.enqueue_many([("code 4",), ("code 5",), ("code 5",)])
     jobs.run_pending()
-    assert "2 jobs: Dead: HTTP 503 1 job: Dead: HTTP 404" in client.text("/failures")
+    assert "2 jobs: Dead: code 5 1 job: Dead: code 4" in client.text("/failures")
     [group] = client.get("/failures.json").json()["rows"]
     detail = client.ask(f"/actions/purge?state=dead&group={group['id']}")["detail"]
-    assert detail.splitlines()[1:] == ["2 jobs: Dead: HTTP 503", "1 job: Dead: HTTP 404"]
+    assert detail.splitlines()[1:] == ["2 jobs: Dead: code 5", "1 job: Dead: code 4"]
+
+
+@pytest.mark.parametrize(
+    "form", ["HTTP {} from {}", "HTTP Error {}: {}", "Client error '{} x' {}", "{} Client Error {}"]
+)
+def test_each_http_status_has_its_own_error_group(app, jobs, client, form):
+    app.die.enqueue_many([(form.format(status, number),) for number, status in enumerate((404, 429, 429))])
+    jobs.run_pending()
+    assert [group["count"] for group in client.get("/failures.json").json()["rows"]] == [2, 1]
+
+
+def test_purged_job_is_not_called_dead_or_unrecorded(app, jobs, client):
+    app.die.options(job_id="one").enqueue("tulip")
+    jobs.run_pending()
+    app.purge(state="dead")
+    for text in ("tulip", "rose"):
+        assert "A purge records no arguments" in client.text(f"/search?search={text}")
+    page = client.text("/job?id=one")
+    assert "This job was purged" in page
+    assert "not recorded" not in page
+
+
+def test_edit_says_that_the_dashboard_may_have_older_code_than_the_workers(app, jobs, client):
+    def deploy(function):
+        app.registry.clear()
+        return app.job(name="sync")(function)
+
+    deploy(lambda user: None).options(job_id="one").enqueue("ann")
+    deploy(lambda user, port: None)
+    jobs.run_pending()
+    assert "restart the dashboard" not in client.text("/job?id=one")
+    deploy(lambda user: None)
+    assert "restart the dashboard" in client.text("/job?id=one")
+    assert "restart the dashboard" in client.send_form("/job?id=one", user="bob").json()["message"]
+
+
+def test_advice_for_an_ambiguous_integer_is_an_integer(app, client):
+    @app.job(name="count")
+    def count(items: int): ...
+
+    assert "write it like 1234" in client.send_form("/enqueue?job=count", items="1,250").json()["errors"]["arg.items"]
+    assert "1234.5" not in client.send_form("/enqueue?job=count", items="1,250").text
 
 
 def test_a_second_override_keeps_what_it_does_not_give(app, jobs, client):

@@ -33,11 +33,15 @@ _DATA = (
 _NUMBERS = re.compile(
     r"0x[0-9a-fA-F]+|[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|\b(?=\w*\d)\w{16,}\b|\d+(?:[.:,]\d+)*"
 )
+#: Unlike other numbers, this tells faults apart. These are the forms of batchq, urllib, httpx and requests.
+_HTTP_STATUS = re.compile(r"(?:HTTP(?: Error)? |error ')([1-5]\d\d)\b|^([45]\d\d) (?:Client|Server) Error")
 _ONES = bytes.maketrans(b"0123456789", b"1111111111")
 
 
 def error_group(queue: str, handler: str, kind: str, message: str) -> str:
     """Return an id that is equal for errors of one queue, handler and class whose messages differ only in data."""
+    if status := _HTTP_STATUS.search(message, 0, MAX_LENGTH):
+        kind = f"{kind} {status[1] or status[2]}"
     # All digits are treated alike, except for the zero of 0x. Replacing them first lets errors share the cache.
     return _group_id(queue, handler, kind, message.encode(errors="replace").replace(b"0x", b"\xff").translate(_ONES))
 
