@@ -51,7 +51,7 @@ CLAIMS = {
             FIRST + "test_job_that_no_longer_fits_waits_for_code_that_does"
         ],
         "A job waits for its Django transaction": [DJANGO],
-        "or for a SQLAlchemy session that has changes": [SQLALCHEMY],
+        "or for the SQLAlchemy changes of its own thread or task": [SQLALCHEMY],
         "Workers never share a network connection": [
             FIRST + "test_pool_refuses_a_connection_that_workers_would_share",
             FIRST + "test_pool_refuses_a_sqlite_connection_in_wal_mode",
@@ -61,7 +61,7 @@ CLAIMS = {
             "stores/redis/test_eviction.py::test_producer_refuses_an_evicting_server_until_it_is_corrected",
             "stores/redis/test_eviction.py::test_pool_refuses_an_evicting_server_but_a_burst_drains_it",
         ],
-        "An argument with a name such as `password` is masked in errors and the history": [DEAD_JOB],
+        "An argument with a name such as `password` is masked in the job's errors and history": [DEAD_JOB],
     },
     "docs/arguments.md": {
         "If you pass a value of its parameter's type, the handler gets an equal value, or `enqueue` raises": [
@@ -71,7 +71,7 @@ CLAIMS = {
     },
     "docs/jobs.md": {
         "A job waits for the end of a Django transaction": [DJANGO],
-        "or of a SQLAlchemy session's transaction that already has changes": [SQLALCHEMY],
+        "or of a SQLAlchemy transaction in which the same thread or task has made changes": [SQLALCHEMY],
     },
     "docs/cpu.md": {
         "An item is computed again if a file or a listed folder that it names has changed. "
