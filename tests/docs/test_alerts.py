@@ -58,6 +58,13 @@ CASES = {
         {f'{EVENTS}{{queue="q",event="completed"}}': f"0+10x{NOW}"}, gauge(RETRIED, "0+6", "0+4")
     ),
     "BatchqQueueUnreadable": gauge('batchq_queue_up{queue="q"}', 0, 1),
+    "BatchqFeedNotCurrent": [
+        (
+            {f'batchq_feed_state{{feed="f",id="1",state="{state}"}}': f"1x{NOW}"},
+            state not in ("current", "running"),
+        )
+        for state in ("current", "running", "incomplete", "refused", "late")
+    ],
     "BatchqStoreAway": gauge("batchq_store_up", 0, 1),
     "BatchqSpoolWaits": gauge('batchq_spool{what="jobs"}'),
     "BatchqSpoolBad": gauge('batchq_spool{what="bad"}'),

@@ -44,6 +44,8 @@ class Schedule(NamedTuple):
     max_lateness_ms: int = 0
     #: Every run is delayed by the same offset, which is below this.
     spread_ms: int = 0
+    #: False for a declared schedule whose runs are expected to outlast a tick.
+    logs_overlaps: bool = True
 
 
 def tick_job_id(name: str, tick_ms: int) -> str:

@@ -43,6 +43,8 @@ class Prices:
             self._call(f"-{sku}", sku)
             self.target.pop(sku, None)
 
+        self.save = save
+
     def _call(self, name, sku):
         self.calls.append(name)
         if sku in self.down:
@@ -73,6 +75,11 @@ class Prices:
     def night(self, rows, handler="save", **options):
         self.send(rows, handler, **options)
         return self.run()
+
+    def state(self):
+        """Return the only feed's state and its cause."""
+        [feed] = self.app.feeds()
+        return f"{feed.state}: {feed.why}"
 
     def dead_ids(self):
         return [job.id for job in self.app.jobs(state="dead")]

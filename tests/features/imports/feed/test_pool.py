@@ -5,6 +5,11 @@ from contextlib import closing
 
 import pytest
 
+from batchq.features.imports.feed.actions import accept_feed
+from batchq.features.imports.feed.record import read_records
+from batchq.features.imports.feed.status import list_feeds
+from batchq.features.schedules.queries import get_schedules
+
 APP = """
 import os, sqlite3
 
@@ -53,3 +58,44 @@ def test_scheduled_feed_catches_up_after_an_outage(rig, target):
     rig.until(lambda: rig.stats().totals["dead"], "the changed row dies")
     (rig.folder / "down").unlink()
     rig.until(lambda: target() == second, "the target equals the second file")
+
+
+DECLARED = (
+    APP.partition("@app.job(max_attempts=1)\ndef import_prices")[0]
+    + """
+@app.job
+def slow(sku: str, price: int):
+    hold()
+    save(sku, price)
+
+app.feed("prices", slow, key="sku", on_removed=remove, files="prices-*.csv", every=0.1, min_age=0.05, max_pending=100)
+"""
+)
+
+
+@pytest.mark.parametrize("rig", ["spool"], indirect=True)
+@pytest.mark.parametrize("framework", ["plain", "django"])
+def test_one_worker_follows_a_folder_and_logs_no_overlap(rig, target, framework):
+    def deliver(name, count):
+        (draft := rig.folder / "draft").write_text("sku,price\n" + "".join(f"k{n},1\n" for n in range(count)))
+        draft.replace(rig.folder / name)
+
+    def has_state(state):
+        return [one.state for one in list_feeds(rig.store)] == [state]
+
+    if framework == "django":
+        rig.use_django()
+    rig.app(DECLARED)
+    deliver("prices-1.csv", 30)
+    pool = rig.start()
+    rig.until(lambda: any(one.overlapped for one in get_schedules(rig.store, "feed:prices")), "a tick is skipped")
+    rig.release()
+    rig.until(lambda: has_state("current"), "the first file is applied")
+    deliver("prices-2.csv", 2)
+    rig.until(lambda: has_state("refused") and read_records(rig.store)[0].taken.endswith("2.csv"), "it is refused")
+    assert len(target()) == 30
+    accept_feed(rig.store, "prices", None)
+    rig.until(lambda: has_state("current"), "the second file is applied")
+    assert target() == {"k0": 1, "k1": 1}
+    assert "feed_refused" in pool.log()
+    assert "tick_overlapped" not in pool.log()

@@ -1,21 +1,25 @@
-"""A seeded simulation of a feed's promise in docs/guarantees.md: in the end, the target equals the latest file.
+"""A seeded simulation of a feed's promises in docs/guarantees.md: in the end, the target equals the latest file, and
+the feed is current only while it does.
 
-Each night changes the export, and draws outages, interrupted imports, backlogs, cancellations, purges, requeues and
-long pauses. Only a record whose row is rejected, or whose job is dead, may differ. Set BATCHQ__TEST_SEEDS to try
-other seeds.
+Each night changes the export, and draws outages, interrupted imports, lost writes, backlogs, cancellations, purges,
+requeues and long pauses. Only a record whose row is rejected, or whose job is dead, may differ. Set BATCHQ__TEST_SEEDS
+to try other seeds.
 """
 
 import json
 import random
+import sqlite3
 import warnings
-from contextlib import suppress
+from collections import Counter
+from contextlib import closing, suppress
 from typing import Literal
 
 import pytest
 
-from batchq import App, BatchJob, ImportRefused, fixed
+from batchq import App, BatchJob, BatchqError, ConfigError, ImportRefused, fixed
 from batchq.core.storage.chunks import chunked
 from batchq.features.imports.feed.key_file import KeyFile
+from batchq.features.imports.feed.record import FEEDS
 from tests.support.seeds import asked_seeds
 
 NIGHTS = 25
@@ -37,7 +41,13 @@ class World:
     def __init__(self, seed, folder):
         self.rng = random.Random(seed)
         self.app = App()
-        self.path = folder / "export"
+        self.folder = folder
+        self.path = None
+        #: By file name: its records, and those whose rows are rejected.
+        self.exports = {}
+        #: The files that the feed may name: the last one whose import has left a trace, and any later ones.
+        self.possible_files = []
+        self.states = Counter()
         self.format = ("csv", "ndjson")[seed % 2]
         self.handler, self.pack = [("save", False), ("save_many", True), ("save_many", False)][seed % 3]
         self.source = {key: "low" for key in KEYS if self.rng.random() < 0.7}
@@ -101,16 +111,20 @@ class World:
             lines = [",".join(map(str, one)) for one in [names, *rows]]
         else:
             lines = [json.dumps(dict(zip(names, one, strict=True))) for one in rows]
+        self.path = self.folder / f"export-{len(self.exports)}"
+        self.exports[self.path.name] = (dict(self.source), self.rejected)
+        self.possible_files.append(self.path.name)
         self.path.write_text("".join(f"{line}\n" for line in lines))
 
     def run_import(self, max_removed="90%"):
         options = {"format": self.format, "pack": self.pack, "max_removed": max_removed}
         with warnings.catch_warnings(action="ignore"):
             self.app.import_file(self.path, self.handler, name="x", key="shop,sku", on_removed="remove", **options)
+        self.possible_files = [self.path.name]
 
     def kill_import(self, store):
         """Stop the import at one of its writes, before or after that takes effect. No later write does."""
-        left = self.rng.randrange(10)
+        left = self.rng.randrange(20)
 
         def killing(call):
             def kill(*args, **kwargs):
@@ -130,26 +144,83 @@ class World:
             patch.setattr(KeyFile, "commit", killing(KeyFile.commit))
             self.run_import()
 
+    def lose_writes(self, store):
+        """Take the store back to an earlier write of the import, as a failover does. The importer goes on.
+
+        In a Cluster, the node that has the feed's record may keep its writes.
+        """
+        first = self.rng.randrange(16)
+        last = first + self.rng.choice([1, 2, 4, 100])
+        keeps_record, writes, possible_files = self.chance(0.3), 0, self.possible_files
+        database, save_import = store._database._db, store.save_import
+
+        def fail_over():
+            pages = [(one, page) for one in store.imports(FEEDS, 1) for page in (0, 1) if keeps_record]
+            kept = {page: store.import_page(FEEDS, *page) for page in pages}
+            replica.backup(database)
+            for page, data in kept.items():
+                save_import(FEEDS, *page, data)
+
+        def losing(call):
+            def write(*args, **kwargs):
+                nonlocal writes
+                if writes == first:
+                    database.backup(replica)
+                elif writes == last:
+                    fail_over()
+                writes += 1
+                return call(*args, **kwargs)
+
+            return write
+
+        with closing(sqlite3.connect(":memory:")) as replica, pytest.MonkeyPatch.context() as patch:
+            for name in WRITES:
+                patch.setattr(store, name, losing(getattr(store, name)))
+            # The store refuses the jobs of a batch that it has lost.
+            with suppress(BatchqError):
+                self.run_import()
+            if first < writes <= last:
+                fail_over()
+                self.possible_files = possible_files
+
     def some_ids(self, state):
         return [job.id for job in self.app.jobs(state=state) if self.rng.random() < 0.5]
 
     def chance(self, probability):
         return self.rng.random() < probability
 
+    def check_state(self):
+        for feed in self.app.feeds():
+            if feed.state == "incomplete" and self.chance(0.5):
+                with suppress(ConfigError):
+                    self.app.accept_feed(feed.id)
+        for feed in self.app.feeds():
+            self.states[feed.state] += 1
+            if feed.state == "current":
+                assert feed.file in self.possible_files
+                source, rejected = self.exports[feed.file]
+                assert {key for key in KEYS if self.target.get(key) != source.get(key)} <= rejected
+                assert not rejected or "rejected" in feed.why
+
+    def work(self, jobs, seconds):
+        self.check_state()
+        jobs.run_for(seconds)
+        self.check_state()
+
     def night(self, jobs):
         """Return whether the latest file has been imported, and its jobs have ended."""
         self.change_source()
         self.failure_rate = self.rng.choice([0, 0, 0.4, 1])
         self.export()
-        if self.chance(0.35):
-            self.kill_import(jobs.store)
-            jobs.run_for(self.rng.choice([0, 2]))
+        if self.chance(0.5):
+            self.rng.choice([self.kill_import, self.lose_writes])(jobs.store)
+            self.work(jobs, self.rng.choice([0, 2, 60]))
             if self.chance(0.5):
                 return False
         self.run_import()
         if self.chance(0.2):
             return False
-        jobs.run_for(self.rng.choice([0, 2]))
+        self.work(jobs, self.rng.choice([0, 2]))
         has_lost_jobs = self.chance(0.2)
         if has_lost_jobs:
             self.app.cancel(self.some_ids("delayed"))
@@ -158,13 +229,14 @@ class World:
             return False
         self.failure_rate = self.rng.choice([0, 0, 0.6])
         self.app.requeue(self.some_ids("dead"))
-        jobs.run_for(60)
+        self.work(jobs, 60)
         if self.chance(0.15):
             has_lost_jobs = True
             jobs.advance(f"{self.rng.choice([8, 31, 61])}d")
+            self.check_state()
         if has_lost_jobs:
             self.run_import()
-            jobs.run_for(60)
+            self.work(jobs, 60)
         return True
 
     def differing(self):
@@ -195,3 +267,6 @@ def test_target_equals_the_latest_file_once_the_jobs_have_ended(seed, tmp_path, 
         world.run_import()
         jobs.run_for(60)
         assert world.calls == calls
+        assert [feed.state for feed in world.app.feeds()] == ["current"]
+    assert world.states["running"] > 0
+    assert world.states["incomplete"] > 0
