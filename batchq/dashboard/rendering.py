@@ -39,6 +39,7 @@ MENU = {
     "Schedules": ("schedules",),
     "Batches": ("batches",),
     "Imports": ("imports",),
+    "Feeds": ("feeds",),
     "Workflows": ("workflows",),
     "Limits": ("limits", "backoff"),
     "Workers": ("workers",),

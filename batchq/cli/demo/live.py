@@ -22,6 +22,7 @@ def run(url: str | None, *, port: int, keep: bool) -> int:
         shop.take_orders()
         shop.update_catalog()
         shop.import_prices(place.folder)
+        shop.export_stock(str(place.folder))
         for queue in app.store.queues():
             record(app.store, queue)
         with DemoPool(place.folder, workers=4, burst=False):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from batchq.dashboard.context import Context, Values
-from batchq.dashboard.pages import bulk, history, jobs, limits, queues
+from batchq.dashboard.pages import bulk, feeds, history, jobs, limits, queues
 
 PAGES: dict[str, Callable[[Context], Values]] = {
     page.__name__: page
@@ -14,6 +14,7 @@ PAGES: dict[str, Callable[[Context], Values]] = {
         *(jobs.jobs, jobs.job, jobs.search, jobs.failures, jobs.enqueue),
         *(history.runs, history.handlers),
         *(bulk.batches, bulk.imports, bulk.workflows, bulk.workflow),
+        feeds.feeds,
         *(limits.limits, limits.limit, limits.backoff),
     )
 }

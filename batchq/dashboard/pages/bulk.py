@@ -13,6 +13,7 @@ from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
 from batchq.features.history import queries as runs
+from batchq.features.imports.feed.record import FeedRecord
 from batchq.features.imports.reports.queries import ImportRecord, ImportStats, find_import, list_imports, read_import
 from batchq.features.imports.reports.tables import (
     FAILED_COLUMNS,
@@ -22,6 +23,7 @@ from batchq.features.imports.reports.tables import (
     from_cell,
     highlights,
     is_duplicate,
+    is_failed_removal,
     to_cell,
 )
 from batchq.features.workflows.queries import (
@@ -47,6 +49,7 @@ class ShownCells(NamedTuple):
     cells: list[str]
     extra: list[str]
     at_fault: set[int]
+    is_removal: bool
 
 
 def batches(context: Context) -> Values:
@@ -78,6 +81,7 @@ def imports(context: Context) -> Values:
         all_rows = list(table.rows)
         values = context.paged(all_rows)
         values["missing"] = describe_missing_rows(one, len(all_rows) - sum(map(is_duplicate, all_rows)))
+        values["removals"] = sum(map(is_failed_removal, all_rows))
         rows = [_masked(one.record, table.header, row) for row in values["rows"]]
         return values | {"header": table.header, "rows": rows}
 
@@ -89,6 +93,8 @@ def imports(context: Context) -> Values:
         "next_page": failed["next_page"],
         "_cells": [_shown_cells(one.record, row) for row in failed["rows"]],
         "_max_columns": MAX_COLUMNS,
+        "first_keys": one.record.first_keys if can_download else None,
+        "_feed_id": FeedRecord(one.source, one.job, *one.record.owner).id,
     }
 
 
@@ -101,7 +107,7 @@ def _shown_cells(record: ImportRecord, row: list[str]) -> ShownCells:
     width = len(record.columns)
     padded = cells[:width] + [""] * (width - len(cells))
     at_fault = highlights(record, row[1], cells) if cells else set()
-    return ShownCells(padded[:MAX_COLUMNS], cells[width:], at_fault)
+    return ShownCells(padded[:MAX_COLUMNS], cells[width:], at_fault, is_failed_removal(row))
 
 
 def _masked(record: ImportRecord, header: list[str], row: list[str]) -> list[str]:
