@@ -344,6 +344,7 @@ def test_demo_fills_every_page_at_phone_width(page, tmp_path):
                 "backoff",
                 "batches",
                 "imports",
+                "feeds",
                 "workflows",
                 "workers",
                 "schedules",

@@ -45,9 +45,13 @@ class Client(TestClient):
         fields |= {name if name in fields else f"arg.{name}": text for name, text in changes.items()}
         return self.submit(url, **fields | {f"empty.arg.{name}": choice for name, choice in dict(if_empty).items()})
 
+    def action(self, page, label):
+        """Return the address of the first button with this label."""
+        return html.unescape(re.search(rf'data-action="\.([^"]*)">{label}<', self.html(page))[1])
+
     def press(self, page, label):
         """Press the first button with this label, confirm, and return the message."""
-        url = html.unescape(re.search(rf'data-action="\.([^"]*)">{label}<', self.html(page))[1])
+        url = self.action(page, label)
         reply = self.ask(url)
         return (self.ask(url, **reply["params"]) if "question" in reply else reply)["message"]
 

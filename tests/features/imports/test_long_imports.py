@@ -7,6 +7,7 @@ import pytest
 
 from batchq import App
 from batchq.core.util.clock import SYSTEM
+from batchq.job import Completed
 from tests.features.imports.helpers import OPTIONS, load, ndjson, work
 from tests.support.imports import interrupt, on
 
@@ -204,3 +205,21 @@ def test_refusal_of_a_late_sorted_file_does_not_say_that_rows_are_missing(spool,
     work(spool)
     set_day(8)
     load(spool, "id,qty,state\n0,1,ok\n1,1,ok\n2,1,bad\n").ended(2, "no new or changed rows", "--restart")
+
+
+def test_only_changed_calls_on_complete_only_for_new_content(spool, set_day):
+    def night(day):
+        set_day(day)
+        spool.store.promote("default")
+        load_folder(spool, "--only-changed", "--on-complete", "report").ended(0)
+        spool.store.register("default", "w", 60_000)
+        reports = 0
+        while claims := spool.store.claim("default", "w", 100, 0).claims:
+            reports += sum(b'"report"' in claim.row for claim in claims)
+            spool.store.acknowledge("default", "w", list(map(Completed, claims)))
+        return reports
+
+    spool.write("day-00.csv", "id,qty\n1,1\n")
+    assert [night(day) for day in (0, 1, 8, 9, 17, 40)] == [1, 0, 0, 0, 0, 0]
+    spool.write("day-00.csv", "id,qty\n1,2\n")
+    assert night(50) == 1
