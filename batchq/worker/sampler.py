@@ -27,7 +27,7 @@ REQUEST = b"@"
 #: A job is sampled once it has run for this long.
 LONG_S = 1.0
 #: The mean pause between samples. It grows if the samples would take more than MAX_CPU_SHARE of a core.
-PAUSE_S, MAX_CPU_SHARE = 0.1, 0.004
+PAUSE_S, MAX_CPU_SHARE = 0.1, 0.005
 #: How many calls, functions with a share, and lines of such a function are reported.
 MAX_CALLS, MAX_SHARES, MAX_LINES = 5, 4, 3
 #: The time of further functions counts only towards an attempt's total.
@@ -96,19 +96,25 @@ class Sampler:
         threading.Thread(target=self._run, name="batchq-sampler", daemon=True).start()
 
     def _run(self) -> None:
-        mean_s = PAUSE_S
+        mean_s, cost_s = PAUSE_S, 0.0
         try:
             while True:
-                # The limit keeps a place from getting old, and applies to one pause in fifty.
-                pause_s = mean_s * min(self._random.expovariate(), 4) if self._profiles else LONG_S / 2
-                due_ns = monotonic_ns() + int(pause_s * 1e9)
+                due_ns = monotonic_ns() + int(self._next_pause_s(mean_s) * 1e9)
                 is_requested = self._wait(due_ns)
                 cpu_s = time.thread_time()
                 late_s = max(0, monotonic_ns() - due_ns) / 1e9
                 self.sample(mean_s + late_s, min_age_s=0 if is_requested else LONG_S)
-                mean_s = max(PAUSE_S, (time.thread_time() - cpu_s) / MAX_CPU_SHARE)
+                # A single slow sample may have run the garbage collector.
+                earlier_cost_s, cost_s = cost_s, time.thread_time() - cpu_s
+                mean_s = max(PAUSE_S, min(earlier_cost_s, cost_s) / MAX_CPU_SHARE)
         finally:
             self._slot.expect_sample(0)
+
+    def _next_pause_s(self, mean_s: float) -> float:
+        """The part of a pause that saves CPU time varies less, so that no place gets very old."""
+        if not self._profiles:
+            return LONG_S / 2
+        return PAUSE_S * self._random.expovariate() + (mean_s - PAUSE_S) * self._random.uniform(0.5, 1.5)
 
     def _wait(self, due_ns: int) -> bool:
         """Wait until that time. Returns True if the master has asked for a sample earlier."""

@@ -6,6 +6,7 @@ from batchq import App
 from batchq.admin.checks import backlogs
 from batchq.admin.checks.inspection import Inspection
 from batchq.admin.checks.problems import list_problems, run_checks
+from batchq.core.reporting.places import Place
 from batchq.features.history import samples
 from batchq.job import NewJob, pack_row
 from tests.support.dashboard import connect
@@ -98,6 +99,30 @@ def test_hung_job_that_holds_a_limit_is_named(app, jobs, backend):
     single.enqueue()
     jobs.run_pending()
     assert "limit of single (limit 1), with 1 job waiting for 10s, and job hung" in found[1].text
+
+
+def test_hung_workers_behind_a_rate_are_named_instead_of_the_limit(app, jobs, backend):
+    app.limited.enqueue_many([("key",)] * 10)
+    jobs.run_pending()
+    app.echo.enqueue()
+    backend.advance(70_000)
+    serve(app, HUNG | {"place": Place(("take_lock (tasks.py:9)",)).as_dict()})
+    [problem] = problems(app)
+    assert (problem.kind, problem.subject) == ("long_job", "hung")
+    assert "has run for 2m5s and is in take_lock (tasks.py:9)" in problem.text
+
+
+@pytest.mark.parametrize("is_longest", [True, False])
+def test_hung_head_of_a_sequence_is_named_after_a_minute(app, jobs, is_longest):
+    book = app.job(name="book", sequence="account")(lambda: None)
+    first, *_ = [book.enqueue().id for _ in range(3)]
+    app.store.register("default", "w", 60_000)
+    app.store.claim("default", "w", 1, 0)
+    for running_ms, expected in ((59_000, []), (61_000, [first])):
+        call = {"queue": "default", "job": first, "running_ms": running_ms}
+        serve(app, HUNG | (call if is_longest else {}) | {"calls": [call]}, IDLE)
+        assert [one.subject for one in problems(app)] == expected
+    assert "with 2 jobs of its sequence waiting" in problems(app)[0].text
 
 
 def test_running_pool_reports_its_hung_job(rig, monkeypatch):

@@ -32,6 +32,7 @@ NAMES = (
     "mixed",
     "parked",
     "promote",
+    "sampling",
     "schedules",
     "soak",
     "steps",

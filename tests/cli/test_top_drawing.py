@@ -16,6 +16,7 @@ from batchq.app import App
 from batchq.cli.top.draw import View, count, screen
 from batchq.cli.top.screen import act, keys_of
 from batchq.core.formats.states import TOTALS
+from batchq.core.reporting.places import Place
 from batchq.errors import QueueUnavailable
 from batchq.job import Buried, NewJob, QueueStats, new_id, pack_error, pack_row
 from batchq.stores.lists import POOLS
@@ -74,6 +75,12 @@ def test_main_page_shows_the_selected_queue_and_the_longest_running_worker_first
     assert "CPU" not in narrow
     assert count(999_999) == "999999"
     assert (count(12_345), count(1_234_567), count(10**12)) == ("12,345", "1.23M", "1T")
+
+
+def test_worker_has_the_place_of_its_job() -> None:
+    current = snapshot(1, 1)
+    current.masters[0]["workers"][0] |= {"job": "j", "place": Place(("resize (images.py:41)",)).as_dict()}
+    assert any("j in resize (images.py:41)" in line.plain for line in screen(current, View(), 160, 24, 3.0))
 
 
 def test_outage_is_shown_and_figures_are_marked_as_stale() -> None:

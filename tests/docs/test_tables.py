@@ -65,6 +65,7 @@ def limits():
         constants("core.formats.checkpoint", "MAX_MESSAGE_CHARS"),
         [job.ERROR_MAX],
         constants("core.reporting.transcript", "MAX_LINES", "MAX_BYTES"),
+        constants("worker.sampler", "MAX_CALLS", "MAX_SHARES") + constants("master.report", "MAX_CALLS"),
         constants("core.settings.config", "MAX_PROCESSES", "MAX_CONCURRENCY"),
         constants("stores.redis.transport.pool", "MAX_LINKS"),
         constants("spool.inbox_format", "MAX_FILE_LINES", "MAX_FILE_BYTES"),

@@ -1,0 +1,173 @@
+"""How a worker finds the calls of a job, and divides its time among them."""
+
+import asyncio
+import json
+import os
+import sys
+import threading
+
+import pytest
+
+from batchq.core.util.clock import monotonic_ns
+from batchq.job import Claim
+from batchq.master import places
+from batchq.system import switching
+from batchq.system.scoreboard import Sample, Scoreboard
+from batchq.worker import frames, sampler
+from batchq.worker.cpu import timed
+from batchq.worker.frames import Call
+from batchq.worker.sampler import Sampler, Sighting
+
+SECOND_NS = 1_000_000_000
+
+
+@pytest.fixture
+def slot():
+    board = Scoreboard(1)
+    slot = board.slot(0)
+    slot.begin(Claim("default", "j", 1, 0, b""), "convert", monotonic_ns(), 0)
+    yield slot
+    os.close(board.fd)
+
+
+def call(function, line=1, path="/app/images.py", module="images"):
+    return Call(function, path, line, module)
+
+
+def shares_in(slot, held_ms=0):
+    return [tuple(share) for share in places.place_of(slot, slot.run(), held_ms).shares]
+
+
+def sample_all(slot, *samples):
+    stacks = iter(samples)
+    watcher = Sampler(slot, lambda _: [Sighting(slot, 1, -(10**6) * SECOND_NS, "images", next(stacks)[0])])
+    for _, seconds in samples:
+        watcher.sample(seconds, min_age_s=1)
+
+
+def test_application_calls_come_first_and_own_calls_are_left_out():
+    library = call("loads", path=json.__file__, module="json")
+    own = call("call_handler", path=frames.__file__, module=frames.__name__)
+    installed = call("convert", path="/venv/lib/site-packages/shop/jobs.py", module="shop.jobs")
+    resize = call("resize")
+    assert frames.split_calls([library, resize, own, installed], "shop.tasks") == ([resize, installed], library)
+    assert frames.split_calls([own, resize, installed], "images") == ([resize], None)
+    assert frames.split_calls([library, own], "batchq.webhooks") == ([library], None)
+
+
+def test_suspended_coroutine_is_followed_through_generators_and_wrappers():
+    class Request:
+        def __await__(self):
+            return read().__await__()
+
+    async def read():
+        await asyncio.sleep(0)
+
+    async def pages():
+        yield await Request()
+
+    async def fetch():
+        async for _ in pages():
+            pass
+
+    async def attempt():
+        await timed(fetch(), lambda now_ns: 0, [0])
+
+    coroutine = attempt()
+    coroutine.send(None)
+    own, library = frames.split_calls(frames.awaiting_calls(coroutine), __name__)
+    assert [one.function for one in own] == ["read", "pages", "fetch", "attempt"]
+    assert library.module == "asyncio.tasks"
+    with pytest.raises(StopIteration):
+        coroutine.send(None)
+    assert frames.awaiting_calls(coroutine) == []
+
+
+def test_function_has_one_share_with_its_busiest_lines(slot):
+    sample_all(
+        slot, ([call("resize", 42)], 3), ([call("resize", 41)], 4.5), ([call("resize", 7)], 0.5), ([call("save")], 2)
+    )
+    assert shares_in(slot) == [(80, "resize (images.py:41,42)"), (20, "save (images.py:1)")]
+
+
+def test_c_call_that_has_not_returned_has_its_share(slot):
+    assert places.place_of(slot, slot.run(), 0) is None
+    assert places.place_of(slot, slot.run(), 9000).brief == "a C call that holds the GIL"
+    sample_all(slot, ([call("load")], 1))
+    assert shares_in(slot, 9000) == [(90, "a C call that holds the GIL"), (10, "load (images.py:1)")]
+
+
+class Timeline:
+    """Runs a sampler on a simulated clock. `job(seconds)` returns a function, and when it gives up the GIL."""
+
+    def __init__(self, slot, monkeypatch, job):
+        self.now_ns, self.job, self.function = 0, job, ""
+        monkeypatch.setattr(sampler, "monotonic_ns", lambda: self.now_ns)
+        monkeypatch.setattr(sampler, "MAX_CPU_SHARE", float("inf"))
+        watcher = Sampler(slot, lambda _: [Sighting(slot, 1, 0, "images", [call(self.function)])])
+        watcher._random.seed(1)
+        watcher._wait = self.wait
+        with pytest.raises(TimeoutError):
+            watcher._run()
+
+    def wait(self, due_ns):
+        if due_ns > 200 * SECOND_NS:
+            raise TimeoutError
+        self.function, seconds = self.job(due_ns / 1e9)
+        self.now_ns = round(seconds * 1e9)
+        return False
+
+
+def repeats_at_the_sampling_interval(seconds):
+    return "slow" if seconds % sampler.PAUSE_S < 0.8 * sampler.PAUSE_S else "quick", seconds
+
+
+def holds_the_gil(seconds):
+    return ("slow", seconds // 1 + 0.8) if seconds % 1 < 0.8 else ("quick", seconds)
+
+
+@pytest.mark.parametrize("job", [repeats_at_the_sampling_interval, holds_the_gil])
+def test_function_with_four_fifths_of_the_time_gets_that_share(slot, monkeypatch, job):
+    Timeline(slot, monkeypatch, job)
+    percent, function = shares_in(slot)[0]
+    assert function == "slow (images.py:1)"
+    assert 76 <= percent <= 84
+
+
+def test_deep_stack_with_long_names_fits_its_record(slot):
+    stacks = [[call(f"{'函' * 99}{n + depth}", path=f"/{'数' * 99}\udcff.py") for depth in range(50)] for n in range(9)]
+    sample_all(slot, *((stack, 1) for stack in stacks))
+    sample = slot.sample(1)
+    assert "函8 (" in sample.calls[0]
+    assert sample.times
+
+
+def test_sample_of_another_call_or_a_partly_written_one_is_not_shown(slot):
+    slot.set_sample(1, Sample(0, ["resize (images.py:41)"], "", [], 0))
+    assert (slot.sample(2), slot.last_seen(2)) == (None, "")
+    slot._memory[slot._memory.find(b"resize")] = 0
+    assert slot.sample(1) is None
+
+
+def test_switch_interval_is_restored_and_the_applications_own_is_kept():
+    prompt, before = switching.PromptSwitching(), sys.getswitchinterval()
+    try:
+        for own_s, during_s in ((0.005, switching.SHORT_S), (0.02, 0.02)):
+            sys.setswitchinterval(own_s)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(threading, "active_count", lambda: 3)
+                with prompt.during_wait():
+                    assert sys.getswitchinterval() == pytest.approx(during_s, abs=2e-6)
+            assert sys.getswitchinterval() == pytest.approx(own_s)
+    finally:
+        sys.setswitchinterval(before)
+
+
+def test_threads_that_compete_for_the_gil_keep_the_default_interval(monkeypatch):
+    monkeypatch.setattr(threading, "active_count", lambda: 3)
+    monkeypatch.setattr(switching, "_switches", iter((0, 10**9)).__next__)
+    prompt, before = switching.PromptSwitching(), sys.getswitchinterval()
+    with prompt.during_wait():
+        pass
+    with prompt.during_wait():
+        assert sys.getswitchinterval() == before
