@@ -12,8 +12,10 @@ from batchq.core.reporting.masking import MASK, has_masked_keys, is_secret_name,
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
+from batchq.errors import QueueUnavailable
 from batchq.features.history import queries as runs
-from batchq.features.imports.feed.record import FeedRecord
+from batchq.features.imports.feed.record import FeedRecord, read_records
+from batchq.features.imports.feed.status import FeedInfo, describe
 from batchq.features.imports.reports.queries import ImportRecord, ImportStats, find_import, list_imports, read_import
 from batchq.features.imports.reports.tables import (
     FAILED_COLUMNS,
@@ -73,7 +75,8 @@ def imports(context: Context) -> Values:
     if "id" not in context.params:
         limit = context.number("skip") + PAGE_SIZE + 1
         found = context.each_queue(lambda queue: list_imports(context.store, [queue], limit))
-        return context.paged(sorted(chain(*found.values()), key=lambda one: -one.began_ms))
+        values = context.paged(sorted(chain(*found.values()), key=lambda one: -one.began_ms))
+        return values | {"_troubled_feeds": _troubled_feeds(context, values["rows"])}
     one, can_download = require_import(context), context.redactor.hook is None
 
     def read() -> Values:
@@ -94,8 +97,24 @@ def imports(context: Context) -> Values:
         "_cells": [_shown_cells(one.record, row) for row in failed["rows"]],
         "_max_columns": MAX_COLUMNS,
         "first_keys": one.record.first_keys if can_download else None,
-        "_feed_id": FeedRecord(one.source, one.job, *one.record.owner).id,
+        "_feed_id": _feed_id(one),
+        "_troubled_feeds": _troubled_feeds(context, [one]),
     }
+
+
+def _feed_id(found: ImportStats) -> str:
+    return FeedRecord(found.source, found.job, *found.record.owner).id
+
+
+def _troubled_feeds(context: Context, shown: list[ImportStats]) -> dict[str, FeedInfo]:
+    """Return the feeds that need attention, by the id of their newest import here. A refused file has no import."""
+    newest = {_feed_id(one): one.id for one in reversed(shown) if one.record.file}
+    try:
+        feeds = describe(context.store, read_records(context.store, list(newest)))
+    except QueueUnavailable as error:
+        context.unread["the list of feeds"] = error
+        return {}
+    return {newest[feed.id]: feed for feed in feeds if feed.needs_attention}
 
 
 def _shown_cells(record: ImportRecord, row: list[str]) -> ShownCells:
