@@ -11,6 +11,7 @@ from tests.guarantees.simulation.calls import Behavior
 from tests.guarantees.simulation.children import Child, Children
 from tests.guarantees.simulation.compensations import JOINS, Booking, Compensations
 from tests.guarantees.simulation.delivery import Delivery
+from tests.guarantees.simulation.endpoints import Endpoints
 from tests.guarantees.simulation.limits import Limits, cost_of
 from tests.guarantees.simulation.maps import Maps
 from tests.guarantees.simulation.master import SLOW_SWEEP_MS, Master
@@ -349,6 +350,19 @@ def spool_a_copy(world):
     # The first call loads the script, so that the stalled one stores its job.
     world.send(priority=1)
     world.part(Backpressure).spool_copy()
+
+
+@causes("worker of a delivery crashes", "receiver answers 503", "endpoint moves", "failures are resent", on=BOTH)
+def move_an_endpoint(world):
+    endpoints = world.part(Endpoints)
+    endpoints.publish(statuses=[503, 503, 400])
+    world.part(Pool).work()
+    endpoints.crash_worker()
+    endpoints.change_endpoint()
+    for _ in range(4):
+        world.wait()
+        world.run_jobs()
+    endpoints.resend()
 
 
 @causes("merged calls", on=REDIS)
