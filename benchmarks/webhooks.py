@@ -19,6 +19,10 @@ In the fourth case, one worker runs 200 jobs at a time that only sleep, which sh
 
 Other queues run the first two cases with the same processes and concurrency; see peers/delivery.py.
 
+The part "publish" runs that plain pool with look-ups. It compares the CPU time of published deliveries, including that
+of Redis, with that of deliveries to a URL whose secrets come from a function. The target is 1.15. It then repeats the
+third case with published deliveries.
+
 The last case receives signed events of 2 KB from 20 senders. It compares the CPU time of the ingress with that of a
 Starlette view that checks the same signature and calls Celery's `delay`. Only the ingress drops repeated events.
 """
@@ -36,9 +40,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import hooks
+import hooks_customers
 import hooks_plain
 import psutil
 import receiving
@@ -49,6 +55,7 @@ from peers.environments import NotInstallable
 from peers.trial import Failed, Trial
 
 WORKERS, HOSTS, RECEIVERS = 2, 10, 20
+PARTS = ["send", "publish", "receive"]
 #: The concurrency of the worker whose jobs only sleep.
 SLEEPERS = 200
 LATENCY_S, SLOW_S, ERRORS = 0.05, 2.0, 0.05
@@ -160,14 +167,37 @@ def run_batchq(new_url: Callable[[], str], limits: tuple[int, int], jobs: int, h
 
 
 def run_plain_pool(url: str, jobs: int, hosts: Hosts) -> Run:
-    app, urls = hooks_plain.app, hosts.all
+    def enqueue() -> None:
+        hooks_plain.deliver.enqueue_many((urls[n % len(urls)], {"n": n}) for n in range(jobs))
+
+    urls = hosts.all
+    return time_plain_pool(hooks_plain, enqueue, url, jobs, hosts)
+
+
+def run_with_look_ups(url: str, jobs: int, hosts: Hosts, *, is_published: bool = True) -> Run:
+    def enqueue() -> None:
+        for n in range(jobs):
+            customer = n % len(urls)
+            if is_published:
+                deliver.publish(customer, {1: urls[customer]}, {"n": n}, event_id=n)
+            else:
+                deliver.enqueue(urls[customer], {"n": n}, event_id=n)
+
+    deliver, urls = hooks_customers.deliver, hosts.all
+    os.environ["BATCHQ__URLS"] = " ".join(urls)
+    return time_plain_pool(hooks_customers, enqueue, url, jobs, hosts)
+
+
+def time_plain_pool(module: ModuleType, enqueue: Callable[[], None], url: str, jobs: int, hosts: Hosts) -> Run:
+    app = module.app
     app.configure({"url": url})
     app.pause("webhooks")
-    hooks_plain.deliver.enqueue_many((urls[n % len(urls)], {"n": n}) for n in range(jobs))
-    with rig.workers(url, WORKERS, app, module="hooks_plain") as master:
+    enqueue()
+    with rig.workers(url, WORKERS, app, module=module.__name__) as master:
         rig.wait_until(lambda: app.store.leases("webhooks").ends, "a worker serves the deliveries")
+        pool = [master, *master.children()]
         app.resume("webhooks")
-        run = timed(hosts, jobs)
+        run = timed(hosts, jobs, pool, url)
         # A stop would wait for the hanging requests.
         master.send_signal(signal.SIGQUIT)
     app.close()
@@ -275,17 +305,19 @@ def report_bad_hosts(
     rig.row(store, f"{name}: 2 bad of {RECEIVERS} {'on one host' if shared else 'hosts'}", *cells)
 
 
-def report_hanging_hosts(store: str, new_url: Callable[[], str], jobs: int, repeat: int) -> None:
+def report_hanging_hosts(
+    store: str, name: str, run_pool: Callable[..., Run], new_url: Callable[[], str], jobs: int, repeat: int
+) -> None:
     hanging = RECEIVERS // 10
     good = RECEIVERS - hanging
     beside, shares = [], []
     for _ in range(repeat):
         # The default delay of a retry is longer than a run, so the good hosts never fail.
-        run = against(partial(run_plain_pool, new_url(), jobs), good, slow=hanging, slow_s=HANGING_S, errors=0)
-        alone = against(partial(run_plain_pool, new_url(), jobs * good // RECEIVERS), good, errors=0)
+        run = against(partial(run_pool, new_url(), jobs), good, slow=hanging, slow_s=HANGING_S, errors=0)
+        alone = against(partial(run_pool, new_url(), jobs * good // RECEIVERS), good, errors=0)
         beside.append(run)
         shares.append(alone.seconds / run.seconds)
-    case = f"batchq -n 2: {hanging} of {RECEIVERS} hosts hang"
+    case = f"{name}: {hanging} of {RECEIVERS} hosts hang"
     rig.row(store, case, duration(beside), f"{rig.middle(shares):.2f} x the rate without")
 
 
@@ -300,7 +332,7 @@ def measure_sending(args: argparse.Namespace, store: str, new_url: Callable[[], 
     report_bad_hosts(store, "batchq", partial(run_batchq, new_url, (20, 10)), jobs, args.repeat)
     if store == "redis":
         report_bad_hosts(store, "batchq", partial(run_batchq, new_url, (200, 10)), jobs, args.repeat, shared=True)
-    report_hanging_hosts(store, new_url, jobs, args.repeat)
+    report_hanging_hosts(store, "batchq -n 2", run_plain_pool, new_url, jobs, args.repeat)
     report(store, "batchq: jobs that only sleep", [run_sleepers(new_url(), jobs)], jobs * hooks.CALL_S / SLEEPERS)
     for name in args.peers if store == "redis" else ():
         theirs = partial(run_peer, args, name)
@@ -311,9 +343,25 @@ def measure_sending(args: argparse.Namespace, store: str, new_url: Callable[[], 
             print(f"LEFT OUT: {name}: {error}", file=sys.stderr, flush=True)
 
 
+def measure_publishing(args: argparse.Namespace, store: str, new_url: Callable[[], str]) -> None:
+    def cpu_us(*, is_published: bool) -> float:
+        run = against(partial(run_with_look_ups, new_url(), args.jobs, is_published=is_published), RECEIVERS, errors=0)
+        return run.cpu_us + run.redis_us
+
+    pairs = [(cpu_us(is_published=False), cpu_us(is_published=True)) for _ in range(args.repeat)]
+    # A smoke run can be too short for the CPU clock.
+    ratio = rig.middle(published / max(to_url, 1) for to_url, published in pairs)
+    to_url_us, published_us = map(rig.middle, zip(*pairs, strict=True))
+    rig.row(store, "to a URL, with a secrets function", f"CPU {to_url_us:.0f} us")
+    rig.row(store, "published", f"CPU {published_us:.0f} us", f"{ratio:.2f} x the CPU time to a URL")
+    report_hanging_hosts(store, "published", run_with_look_ups, new_url, args.jobs, args.repeat)
+
+
 def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) -> None:
     if "send" in args.parts:
         measure_sending(args, store, new_url)
+    if "publish" in args.parts:
+        measure_publishing(args, store, new_url)
     if "receive" in args.parts and store == "redis":
         receiving.measure(args, new_url)
 
@@ -323,6 +371,6 @@ if __name__ == "__main__":
         __doc__,
         measure,
         jobs=rig.Option(10_000, 200, "N", "deliveries or events in each case"),
-        parts=rig.Option(["send", "receive"], ["send", "receive"], "NAME", "the directions to measure"),
+        parts=rig.Option(PARTS, PARTS, "NAME", "the parts to measure"),
         peers=rig.Option(list(PEERS), [], "NAME", "other queues to run, once each; none in a smoke run"),
     )

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 from click.testing import CliRunner
 
-from batchq import App, BatchqError, Breaker, ConfigError
+from batchq import App, BatchqError, Breaker, ConfigError, webhooks
 from batchq.cli import resend as command
 from tests.support.dashboard import connect
 from tests.webhooks.customers import URL, Customers
@@ -148,6 +148,12 @@ def test_row_with_a_closed_circuit_resends_the_retries_and_a_days_dead_deliverie
     with connect(app) as client:
         assert client.press("/limits", "Resend") == "Sending 3 webhooks now."
     assert sorted(sent_events(harness, network)) == ["a", "b", "dead"]
+
+
+def test_row_of_an_endpoint_whose_key_looks_like_an_address_resends_by_that_key(app, harness, network):
+    have_outage(Customers(app, **OPTIONS, key=webhooks.host_of), harness, network, URL)
+    with connect(app) as client:
+        assert client.press("/limits", "Resend") == "Sending 4 webhooks now."
 
 
 def test_page_of_a_delivery_resends_it_in_any_state(app, harness, network):

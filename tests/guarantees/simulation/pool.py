@@ -342,9 +342,9 @@ class Pool(Part):
             world.advance(ms)
             self._master.tick()
         world.check(not self._holds_job(worker), "an expired lease is recovered", f"{run.call} is still active")
-        others = [one for one in self.workers if one is not worker]
-        for _ in range(10 if others else 0):
-            self.work(self.rng.choice(others))
+        for _ in range(10 if len(self.workers) > 1 else 0):
+            # A step can replace an old worker.
+            self.work(self.rng.choice([one for one in self.workers if one is not worker]))
             if run.call.is_running:
                 world.log("another worker has the job", run.call)
                 break
