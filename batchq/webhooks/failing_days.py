@@ -1,4 +1,8 @@
-"""Counts the days on which an endpoint has failed since its last success, in the store's expiring values."""
+"""Counts the days on which an endpoint has failed since its last success, in the store's expiring values.
+
+Their keys start with `webhooks:HANDLER:`. `accepted:NAME` and `accepted:any` hold the day of the last success, counted
+from the Unix epoch, and `failed:NAME` holds a JSON list of the last days with a failure.
+"""
 
 from __future__ import annotations
 
