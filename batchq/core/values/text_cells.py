@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Container, Iterable
 from datetime import timedelta
 from functools import lru_cache
 from numbers import Number
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from batchq.core.values.annotations import JSON_CLASSES, allows_text
-from batchq.core.values.arguments import ArgumentTypes
+if TYPE_CHECKING:
+    from batchq.core.values.conversion import Converter
 
 #: Only its column shows whether this is a fraction or has a thousands separator.
 AMBIGUOUS_POINT = re.compile(r"\s*[+-]?[1-9][0-9]{0,2}\.[0-9]{3}\s*")
@@ -20,21 +19,12 @@ AMBIGUOUS_POINT = re.compile(r"\s*[+-]?[1-9][0-9]{0,2}\.[0-9]{3}\s*")
 class CellReader:
     """Reads text that its annotation does not allow, and plain JSON for the types that JSON lacks."""
 
-    def __init__(self, types: ArgumentTypes) -> None:
-        self._types = types
+    def __init__(
+        self, classes_at: Callable[[int | str], frozenset[type]], converter_at: Callable[[int | str], Converter | None]
+    ) -> None:
         # Each JSON row can have other keys.
-        self.classes_at = lru_cache(maxsize=4096)(self._classes_at)
-        self._converter_at = lru_cache(maxsize=4096)(types.cell_converter)
-
-    def _classes_at(self, key: int | str) -> frozenset[type]:
-        """Return the classes of the values that need a conversion at a position or keyword."""
-        if self._types.restorer(key) is not None:
-            return frozenset(JSON_CLASSES)
-        # An annotation can be any expression. One that fails does not apply.
-        with suppress(Exception):
-            if self._types.own_parameters() and not allows_text(self._types.annotation_at(key)):
-                return frozenset([str])
-        return frozenset()
+        self.classes_at = lru_cache(maxsize=4096)(classes_at)
+        self._converter_at = lru_cache(maxsize=4096)(converter_at)
 
     def read(self, args: list[Any], kwargs: dict[str, Any], typed: Container[object] = ()) -> None:
         """Convert the arguments that are not `typed`, in place. Raises TypeError or ValueError."""
