@@ -90,6 +90,7 @@ def limits():
         constants(f"{readers}.date_order", "MAX_ROWS"),
         constants(f"{readers}.totals", "_MAX_SUMMED"),
         constants(f"{readers}.exclusion", "MAX_LISTED"),
+        constants("features.imports.feed.record", "MAX_FEEDS"),
         constants("features.imports.reports.queries", "MAX_STORED_ROWS", "MAX_STORED_BYTES"),
         constants(f"{readers}.rows", "RAW_MAX"),
         constants("features.imports.reports.table_xlsx", "MAX_ROWS"),
