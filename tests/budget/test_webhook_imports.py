@@ -10,7 +10,7 @@ from tests.support.program import Program
 pytestmark = pytest.mark.process
 
 #: The most modules, slightly above the measured number. A commit that raises it must say why.
-BUDGET = 26
+BUDGET = 22
 #: Only workers need these.
 UNWANTED = {"aiohttp", "asyncio", "certifi", "ssl", "yarl"}
 
