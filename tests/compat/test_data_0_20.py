@@ -11,6 +11,14 @@ REPEAT = """
 from tasks_0_20 import Search, sync
 print(sync.enqueue(user_id=7, full=False).created, sync.enqueue(8, Search("tea", {"green"}), True).created)
 """
+#: The first commit has the key file's new table and index.
+KILLED_IMPORT = """
+import os
+from batchq.cli import main
+from batchq.features.imports.feed.key_file import KeyFile
+KeyFile.commit = lambda keys: os._exit(9)
+main()
+"""
 
 
 @pytest.fixture(params=oldest_in_gate(recorded("0_20")), autouse=True)
@@ -24,6 +32,14 @@ def test_feed_repeats_its_dead_row_and_no_unchanged_one(deployment, app):
     deployment.cli(*START, "by-price")
     assert sorted(deployment.runs()) == sorted([*WAITING, "save bad 1.00", "save rye 1.90"])
     assert list(app.jobs(queue="by-price")) == []
+
+
+def test_feed_continues_after_its_first_import_by_this_release_was_killed(deployment):
+    command = import_command(deployment, "by-price", MONDAY | {"rye": "1.90"})
+    deployment.python("-c", KILLED_IMPORT, *command, codes=(9,))
+    deployment.cli(*command)
+    deployment.cli(*START, "by-price")
+    assert sorted(deployment.runs()) == sorted([*WAITING, "save bad 1.00", "save rye 1.90"])
 
 
 def test_next_file_replaces_the_waiting_pack_of_a_feed(deployment):
