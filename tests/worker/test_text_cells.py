@@ -81,6 +81,36 @@ def test_middleware_does_not_keep_the_text(app, jobs, import_without_app):
     assert seen == [("a", 1, Decimal(1), False)]
 
 
+def test_middleware_gets_the_text_and_may_replace_it(app, jobs, import_without_app):
+    class Prices(Middleware):
+        def call(self, call_next, invocation):
+            cents = int(invocation.kwargs["price"].removesuffix(" ct"))
+            return call_next(invocation._replace(kwargs=invocation.kwargs | {"price": Decimal(cents) / 100}))
+
+    import_without_app(f"{HEADER}a,1,150 ct,false\nb,2,200,true\n")
+    app.add_middleware(Prices())
+    seen = declare(app)
+    jobs.run_pending()
+    assert seen == [("a", 1, Decimal("1.5"), False), ("b", 2, Decimal(2), True)]
+
+
+def test_middleware_may_rename_a_column_and_add_an_argument(app, jobs, import_without_app):
+    class Renaming(Middleware):
+        def call(self, call_next, invocation):
+            return call_next(invocation._replace(kwargs={"count": invocation.kwargs["stock"], "tenant": "acme"}))
+
+    import_without_app("stock\n2\n")
+    app.add_middleware(Renaming())
+    seen = []
+
+    @app.job(name="save")
+    def save(count: int, tenant: str):
+        seen.append((count, tenant))
+
+    jobs.run_pending()
+    assert seen == [(2, "acme")]
+
+
 def test_validate_false_keeps_the_text(app, jobs, import_without_app):
     import_without_app(f"{HEADER}a,1,1.200,false\n")
     seen = declare(app, validate=False)

@@ -29,8 +29,8 @@ def as_received(
     is_in_workflow = job is not None and job._reports_end
     spec.convert(args, kwargs, typed, is_imported=is_imported, is_in_workflow=is_in_workflow)
     # Middleware may replace a value that does not fit, such as an id, before the worker converts it.
-    if spec.restores_in_call and not (is_imported or registry.may_change_arguments):
-        spec.types.restore(args, kwargs)
+    if spec.restores_in_call and not registry.may_change_arguments:
+        spec.restore(args, kwargs, is_imported=is_imported)
     return args, kwargs
 
 

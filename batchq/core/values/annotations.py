@@ -170,3 +170,12 @@ def is_structure(expected: type) -> bool:
 
 def allows_text(annotation: Any) -> bool:
     return any(may_fit(str, get_origin(one) or one) for one in members_of(annotation))
+
+
+def is_plain_json(value: Any) -> bool:
+    """Whether nothing in a value has been converted, either from `typed` or by middleware."""
+    if type(value) is list:
+        return all(map(is_plain_json, value))
+    if type(value) is dict:
+        return all(type(key) is str and is_plain_json(item) for key, item in value.items())
+    return value is None or type(value) in JSON_CLASSES or type(value) is bytes

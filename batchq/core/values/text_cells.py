@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import lru_cache
 from numbers import Number
 from typing import TYPE_CHECKING, Any
+
+from batchq.core.values.annotations import is_plain_json
 
 if TYPE_CHECKING:
     from batchq.core.values.conversion import Converter
@@ -26,15 +28,15 @@ class CellReader:
         self.classes_at = lru_cache(maxsize=4096)(classes_at)
         self._converter_at = lru_cache(maxsize=4096)(converter_at)
 
-    def read(self, args: list[Any], kwargs: dict[str, Any], typed: Container[object] = ()) -> None:
-        """Convert the arguments that are not `typed`, in place. Raises TypeError or ValueError."""
+    def read(self, args: list[Any], kwargs: dict[str, Any]) -> None:
+        """Convert the arguments that are still plain JSON, in place. Raises TypeError or ValueError."""
         if args:
-            self._read(args, enumerate(args), typed)
-        self._read(kwargs, kwargs.items(), typed)
+            self._read(args, enumerate(args))
+        self._read(kwargs, kwargs.items())
 
-    def _read(self, values: Any, items: Iterable[tuple[Any, Any]], typed: Container[object]) -> None:
+    def _read(self, values: Any, items: Iterable[tuple[Any, Any]]) -> None:
         for key, cell in items:
-            if type(cell) in self.classes_at(key) and key not in typed:
+            if type(cell) in self.classes_at(key) and is_plain_json(cell):
                 values[key] = self._value(key, cell, f"args[{key}]" if type(values) is list else f"kwargs.{key}")
 
     def _value(self, key: int | str, cell: Any, path: str) -> Any:
