@@ -13,13 +13,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from batchq.core.util.clock import monotonic_ns
 from batchq.system.scoreboard import Sample, ScoreboardEntry, Slot
-from batchq.system.switching import PromptSwitching
 from batchq.worker.frames import Call, label, split_calls
 
 #: The byte with which the master asks for a sample of every running job, however short.
@@ -87,7 +86,6 @@ class Sampler:
         self._find = find
         # The application may have seeded the shared generator.
         self._random = random.Random()
-        self._switching = PromptSwitching()
         #: By the number of the handler call.
         self._profiles: dict[int, Profile] = {}
 
@@ -121,8 +119,7 @@ class Sampler:
         # Each thread that computes may get the GIL before this one, several times.
         turns_s = 4 * threading.active_count() * sys.getswitchinterval()
         self._slot.expect_sample(due_ns + int(turns_s * 1e9))
-        with self._switching.during_wait() if self._profiles else nullcontext():
-            return _is_requested_before(due_ns)
+        return _is_requested_before(due_ns)
 
     def sample(self, seconds: float, *, min_age_s: float) -> None:
         """Count `seconds` for the place of each job that has run for `min_age_s`."""

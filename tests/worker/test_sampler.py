@@ -4,14 +4,12 @@ import asyncio
 import json
 import os
 import sys
-import threading
 
 import pytest
 
 from batchq.core.util.clock import monotonic_ns
 from batchq.job import Claim
 from batchq.master import places
-from batchq.system import switching
 from batchq.system.scoreboard import Sample, Scoreboard
 from batchq.worker import frames, sampler
 from batchq.worker.cpu import timed
@@ -149,25 +147,16 @@ def test_sample_of_another_call_or_a_partly_written_one_is_not_shown(slot):
     assert slot.sample(1) is None
 
 
-def test_switch_interval_is_restored_and_the_applications_own_is_kept():
-    prompt, before = switching.PromptSwitching(), sys.getswitchinterval()
-    try:
-        for own_s, during_s in ((0.005, switching.SHORT_S), (0.02, 0.02)):
-            sys.setswitchinterval(own_s)
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(threading, "active_count", lambda: 3)
-                with prompt.during_wait():
-                    assert sys.getswitchinterval() == pytest.approx(during_s, abs=2e-6)
-            assert sys.getswitchinterval() == pytest.approx(own_s)
-    finally:
-        sys.setswitchinterval(before)
+def test_sampling_leaves_the_switch_interval_alone(slot, monkeypatch):
+    """A shorter one would slow down threads that compute, and make the sampler spin during a long C call."""
+    intervals = []
 
+    def wait(due_ns):
+        intervals.append(sys.getswitchinterval())
+        if len(intervals) == 3:
+            raise TimeoutError
 
-def test_threads_that_compete_for_the_gil_keep_the_default_interval(monkeypatch):
-    monkeypatch.setattr(threading, "active_count", lambda: 3)
-    monkeypatch.setattr(switching, "_switches", iter((0, 10**9)).__next__)
-    prompt, before = switching.PromptSwitching(), sys.getswitchinterval()
-    with prompt.during_wait():
-        pass
-    with prompt.during_wait():
-        assert sys.getswitchinterval() == before
+    monkeypatch.setattr(sampler, "_is_requested_before", wait)
+    with pytest.raises(TimeoutError):
+        Sampler(slot, lambda _: [Sighting(slot, 1, 0, "images", [call("resize")])])._run()
+    assert intervals == [sys.getswitchinterval()] * 3
