@@ -367,6 +367,15 @@ def test_demo_fills_every_page_at_phone_width(page, tmp_path):
     assert (demo.returncode, list(tmp_path.iterdir())) == (0, [])
 
 
+def test_hints_of_the_limit_form_fit_on_a_phone(app, page):
+    is_cut = "field => { field.value = field.placeholder; return field.scrollWidth > field.clientWidth; }"
+    page.set_viewport_size({"width": 390, "height": 664})
+    with mounted(app, page):
+        page.goto(f"{page.url}limits")
+        fields = page.locator(".fields input:not([type=number])").all()
+        assert [field.evaluate(is_cut) for field in fields] == [False] * 4
+
+
 def test_refresh_moves_no_button_from_under_the_pointer(app, page):
     def add_and_poll(job_id, delay):
         app.echo.options(job_id=job_id).enqueue_in(delay)

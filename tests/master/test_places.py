@@ -25,7 +25,7 @@ async def read_page():
 
 async def crunch():
     while True:
-        sum(range(200_000))
+        sum(range(2_000_000))
         await asyncio.sleep(0)
 
 @app.job(threads=True, max_attempts=1)
@@ -96,7 +96,7 @@ def test_each_job_has_its_own_place(rig, options):
     place = until_place(rig, waits, lambda place: place.library == "threading.wait")
     line = (rig.folder / "app.py").read_text().splitlines().index("    threading.Event().wait()") + 1
     assert place.calls[0] == f"take_lock (app.py:{line})"
-    assert place.shares[0].function.startswith("take_lock (app.py:")
+    until_place(rig, waits, lambda place: place.shares[0].function.startswith("take_lock (app.py:"))
     until_in(rig, waits, "take_lock", "waits")
     until_in(rig, holds, "hold", "holds")
     until_in(rig, fetches, "read_page", "fetches")
@@ -132,6 +132,21 @@ def test_killed_attempts_keep_their_own_last_places(rig):
     error = rig.job(fetches).errors[-1]
     assert "in read_page (app.py:" in error["trace"]
     assert error["trace"].endswith(f"{error['kind']}: {error['error']}\n")
+
+
+@on_spool
+@pytest.mark.parametrize("concurrency", ["1", pytest.param("2", marks=pytest.mark.slow)])
+def test_next_start_keeps_the_last_place_of_a_killed_masters_job(rig, concurrency):
+    rig.app(APP + QUICK)
+    options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "1h", "-c", concurrency)
+    pool, job = rig.start(*options), rig.enqueue("waits")
+    until_in(rig, job, "take_lock", "waits")
+    pool.send(signal.SIGKILL)
+    pool.wait()
+    rig.until_clean()
+    rig.start(*options)
+    rig.until(lambda: rig.job(job).errors, "the job has an error")
+    assert rig.job(job).errors[0]["trace"].startswith("Last seen in take_lock (app.py:")
 
 
 @on_spool
