@@ -1,7 +1,7 @@
 """The checks of earlier releases that have since been relaxed.
 
 An import that one of them started must reject the same rows when it resumes. Accepting one more would shift the chunk
-boundaries, which would skip that row and repeat another. `ReaderOptions.legacy` does the same for the readers.
+boundaries, which would skip that row and repeat another. `readers/rules` says which of them apply.
 """
 
 from __future__ import annotations

@@ -29,16 +29,16 @@ class Duration(str):
 
 
 @lru_cache(maxsize=4096, typed=True)
-def formatted_text(number: float, code: str, epoch: datetime, *, since_0_3: bool = True) -> str:
+def formatted_text(number: float, code: str, epoch: datetime, *, as_shown: bool = True) -> str:
     """Return the text of a stored number, which its format can make a date. Dates are slow, and often repeated."""
     if type(number) is int and code == "General":
         return str(number)
     if _date_kind(code):
         with suppress(OverflowError, ValueError):
             return time_text(from_excel(number, epoch, timedelta=_is_duration(code)), code)
-        if not since_0_3:
+        if not as_shown:
             return "#VALUE!"
-    if not since_0_3:
+    if not as_shown:
         return number_text(number, "" if code.strip("0") else code)
     # A spreadsheet shows 15 digits. The rest are rounding errors.
     number = number if number % 1 == 0 else float(f"{number:.15g}")
