@@ -61,7 +61,7 @@ def test_signatures_and_annotations_are_read_in_few_places():
         "typing.get_type_hints": {
             "core/values/annotations.py",
             "core/values/arguments.py",
-            "features/imports/annotations.py",
+            "features/imports/convert/annotations.py",
         },
     }
     found = {name: set() for name in readers}

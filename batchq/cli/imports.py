@@ -18,7 +18,7 @@ from batchq.core.util.clock import SYSTEM
 from batchq.errors import StoreError
 from batchq.features.imports.reports.overview import describe, overview
 from batchq.features.imports.reports.queries import ImportStats, cancel_import, find_import, list_imports
-from batchq.features.imports.state import default_folder
+from batchq.features.imports.stored.state import default_folder
 
 _COUNTS = ("rows", "rejected", "waiting", "completed", "dead")
 _FEED_COUNTS = ("new", "changed", "removed", "replaced")

@@ -29,7 +29,7 @@ APP = """
 import os, pathlib, time
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
 from batchq.django.worker import app
-from batchq.features.imports.part import InputRun
+from batchq.features.imports.send.part import InputRun
 from batchq.features.imports.reports import tracker
 
 def moved(run, moved=InputRun.moved):

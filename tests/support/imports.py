@@ -20,11 +20,11 @@ from batchq.cli import main
 from batchq.core.formats.states import State
 from batchq.core.settings.config import load
 from batchq.core.storage.store import Store
-from batchq.features.imports.part import InputRun
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.features.imports.readers.source import open_source
+from batchq.features.imports.send.part import InputRun
 from batchq.job import Job
 from batchq.stores.factory import open_store
 from tests.support import ROOT

@@ -14,7 +14,7 @@ from batchq.cli.exits import say
 from batchq.core.storage.store import RetentionPeriods, Store
 from batchq.core.util.json import orjson
 from batchq.errors import SpoolError
-from batchq.features.imports.state import import_id
+from batchq.features.imports.stored.state import import_id
 from batchq.features.schedules.stored import transfer, transfer_declared
 from batchq.features.workflows.forwarder import deliver_before_move, workflows_with_added_steps
 from batchq.features.workflows.queries import WorkflowStats, list_workflows

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.features.imports.run import RowCounts
+from batchq.features.imports.send.run import RowCounts
 from batchq.job import Job
 
 #: The most rejected rows, and warnings of one kind, that are reported.

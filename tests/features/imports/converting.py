@@ -12,8 +12,8 @@ from uuid import UUID
 from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, PositiveFloat, PositiveInt, WrapValidator
 
 from batchq import App, Dead
+from batchq.features.imports.open.type_chooser import TypeChooser
 from batchq.features.imports.readers.column_types import ColumnTypes, Conversion
-from batchq.features.imports.type_chooser import TypeChooser
 from batchq.worker.runner import Runner
 from batchq.worker.session import WorkerSession
 

@@ -161,7 +161,7 @@ def test_unwritable_default_folder_is_replaced_by_a_temporary_one(place, monkeyp
 
 IN_A_JOB = """
 import pathlib, tempfile
-from batchq.features.imports import starvation
+from batchq.features.imports.send import starvation
 starvation.IDLE_S = starvation.MAX_SNOOZE_S = 0
 
 @app.job
@@ -214,8 +214,8 @@ def test_import_snoozes_only_if_imports_hold_every_worker(
     place, monkeypatch, serving, importing, is_paused, pool, snoozes
 ):
     place.store.publish("master", {"id": "master", "queues": ["rows"], **pool}, 600_000)
-    monkeypatch.setattr("batchq.features.imports.starvation.IDLE_S", 0)
-    monkeypatch.setattr("batchq.features.imports.starvation.HELD_MS", 600_000)
+    monkeypatch.setattr("batchq.features.imports.send.starvation.IDLE_S", 0)
+    monkeypatch.setattr("batchq.features.imports.send.starvation.HELD_MS", 600_000)
     site = Site(place, queue="rows")
     store, read = site.app.store, site.app.job(name="read")(lambda: None)
     site.upload(table(1))
@@ -368,7 +368,7 @@ def test_import_that_began_by_checking_ignored_columns_resumes_so(spool, monkeyp
     site = Site(spool)
     data = workbook(["id", "qty", "x"], [0, 1, "#N/A"], *([n, 1] for n in range(1, 500)))
     with monkeypatch.context() as patch, on("moved", lambda: spool.jobs() and interrupt(), once=False):
-        patch.setattr("batchq.features.imports.opener.InputOpener._left_out", lambda *_: set())
+        patch.setattr("batchq.features.imports.open.opener.InputOpener._left_out", lambda *_: set())
         with pytest.raises(KeyboardInterrupt):
             site.upload(data, ignore_extra=True)
     assert site.upload(data, ignore_extra=True).summary.counts.rejected == 1

@@ -14,9 +14,9 @@ from batchq.client.producer import Producer
 from batchq.core.util.files import write_durably
 from batchq.core.util.json import orjson
 from batchq.core.util.text import utf8
-from batchq.features.imports.directory import hash_of
 from batchq.features.imports.feed.record import FeedRecord
 from batchq.features.imports.request import Options
+from batchq.features.imports.stored.directory import hash_of
 
 
 class FormerFeed:

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from batchq import App, ImportRefused, ImportStopped
-from batchq.features.imports import sample
 from batchq.features.imports.feed import known_lines
+from batchq.features.imports.open import sample
 from batchq.features.imports.readers import csv_rows, source, totals
 from tests.support.seeds import asked_seeds
 

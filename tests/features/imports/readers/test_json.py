@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from batchq.core.formats.payload import pack_arguments, parse
-from batchq.features.imports.build import JobTerms, arguments_builder
+from batchq.features.imports.convert.build import JobTerms, arguments_builder
 from batchq.features.imports.readers.json_rows import Shapes, read_array, read_json, read_ndjson
 from batchq.features.imports.readers.rows import Row, Unreadable, UnreadableRow
 from tests.support.imports import Reader, split

@@ -1,0 +1,1 @@
+"""Finds what to tell the operator and the developer. Nothing here changes a job."""

@@ -1,0 +1,149 @@
+"""Finds the mistakes of the program that starts an import. They do not concern the person who uploaded the file."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+from batchq.client.producer import Producer
+from batchq.core.checks.type_check import TypeCheck
+from batchq.core.formats.record import handler_name
+from batchq.core.handlers.mistakes import Mistake
+from batchq.core.handlers.registry import HandlerSpec, Registry
+from batchq.errors import ConfigError
+from batchq.features.imports.convert.annotations import allowed_classes, converts_positions
+from batchq.features.imports.convert.build import Build
+from batchq.features.imports.open.opener import Input
+from batchq.features.imports.readers.rows import listed
+from batchq.features.imports.request import Options
+
+#: The number of rows whose types are examined.
+MAX_ROWS = 100
+
+
+def find_mistakes(producer: Producer, options: Options, input_: Input, build: Build) -> Iterator[Mistake]:
+    registry = producer.registry
+    if input_.table is None:
+        yield from _mistakes_in_types(registry, options, input_, build)
+    # Envelopes and tables of failed rows bring their own metadata.
+    if options.metadata is None and input_.table is None and not options.envelope:
+        yield from _skipped_hooks(registry, options.job)
+
+
+def _mistakes_in_types(registry: Registry, options: Options, input_: Input, build: Build) -> Iterator[Mistake]:
+    """Compare the arguments of the first rows with the handler's annotations."""
+    if not (options.envelope or input_.types.is_default or _has_annotations(registry, options.job)):
+        return
+    handler = input_.handler
+    if handler is not None and (left := [key for key in _left_as_text(input_, build) if _is_left_out(handler, key)]):
+        yield Mistake("wrong_type", handler.name, _describe_text(handler, left, _reason_for_text(handler, left)))
+    else:
+        yield from _wrong_types(registry, islice(input_.sample.decoded_jobs(build), MAX_ROWS))
+
+
+def check_listed_types(input_: Input, build: Build) -> None:
+    """Raise ConfigError if a list in --types leaves cells as text that their annotations would convert."""
+    handler = input_.handler
+    if handler is None or input_.types.converts or input_.types.follows_last_import:
+        return
+    if left := [key for key in _left_as_text(input_, build) if not _is_left_out(handler, key)]:
+        reason = (
+            "a list in --types (types= in Python) replaces the conversion. Leave it out, and annotate each parameter "
+            "that needs a type."
+        )
+        raise ConfigError(f"{input_.source.shown}: nothing was enqueued. {_describe_text(handler, left, reason)}")
+
+
+def _has_annotations(registry: Registry, name: str | None) -> bool:
+    return name is not None and name in registry and bool(TypeCheck(registry.get(name), registry).suspects())
+
+
+def _left_as_text(input_: Input, build: Build) -> list[int | str]:
+    """Return the arguments of the first rows that stay text, although the handler expects converted ones."""
+    handler, types = input_.handler, input_.types
+    if handler is None or handler.validate or not types.is_default:
+        return []
+    rows = islice(input_.sample.decoded_jobs(build), MAX_ROWS)
+    keys = dict.fromkeys(key for row in rows for key in _text_arguments(row))
+    left = [key for key in keys if not _accepts_text(handler, key)]
+    if not types.converts:
+        return left
+    return [key for key in left if _is_left_out(handler, key)]
+
+
+def _describe_text(handler: HandlerSpec, keys: Sequence[int | str], reason: str) -> str:
+    names = listed(f"argument {key + 1}" if isinstance(key, int) else key for key in keys)
+    return (
+        f"{handler.name} receives {names} as text instead of the annotated type, because {reason} "
+        "If text is intended, annotate str, or give the handler validate=False."
+    )
+
+
+def _text_arguments(row: Mapping[str, Any]) -> list[int | str]:
+    arguments = (*enumerate(row.get("args", ())), *row.get("kwargs", {}).items())
+    stored_as_text = [key for key, value in arguments if type(value) is str]
+    return [key for key in stored_as_text if key not in row.get("typed", ())]
+
+
+def _accepts_text(handler: HandlerSpec, key: int | str) -> bool:
+    if isinstance(key, int) and not converts_positions(handler):
+        # Any of the parameters may get it.
+        return all(map(_allows_str, handler.types.usable_annotations().values()))
+    try:
+        return _allows_str(handler.types.annotation_at(key))
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
+        return False
+
+
+def _allows_str(annotation: Any) -> bool:
+    return not allowed_classes(annotation).isdisjoint((str, Any, object))
+
+
+def _is_left_out(handler: HandlerSpec, key: int | str) -> bool:
+    is_shifted = isinstance(key, int) and not converts_positions(handler)
+    return is_shifted or handler.types.cell_converter(key) is None
+
+
+def _reason_for_text(handler: HandlerSpec, keys: Sequence[int | str]) -> str:
+    if isinstance(keys[0], int) and not converts_positions(handler):
+        return "its decorator may shift positional arguments. Give the handler a signature=, or name the columns."
+    return "an import cannot use that annotation. Annotate one supported type that is imported at run time."
+
+
+def _wrong_types(registry: Registry, rows: Iterable[Mapping[str, Any]]) -> Iterator[Mistake]:
+    by_handler = defaultdict(list)
+    for row in rows:
+        by_handler[handler_name(row["job"])].append(row)
+    for name in filter(registry.__contains__, by_handler):
+        check = TypeCheck(registry.get(name), registry)
+        by_parameter = {
+            mismatch.parameter: mismatch
+            for row in by_handler[name]
+            for mismatch in check.find(row.get("args", ()), row.get("kwargs", {}), row.get("typed", ()))
+            if not check.is_converted(mismatch, is_imported=True)
+        }
+        if found := list(by_parameter.values()):
+            yield check.mistake(found)
+
+
+def restart_flags(options: Options) -> str:
+    """Return the flags with which every row of this import runs again."""
+    flags = "--restart instead of --only-changed" if options.only_changed else "--restart"
+    if options.id_column is not None:
+        flags += ", and a new --id-prefix"
+    if options.envelope and not options.new_ids:
+        flags += ", and --new-ids"
+    return flags
+
+
+def _skipped_hooks(registry: Registry, job: str | None) -> Iterator[Mistake]:
+    if registry.metadata_middleware:
+        hooks = ", ".join(f"{name}.before_enqueue" for name in registry.metadata_middleware)
+        why = (
+            f"An import does not call {hooks}, so the jobs of {job} get no metadata from middleware. Pass the values "
+            "with --metadata JSON (metadata={...} in Python), or pass {} if they need none. With other values, a file "
+            "that was already imported runs a second time."
+        )
+        yield Mistake("metadata_missing", job, why)
