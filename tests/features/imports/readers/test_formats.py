@@ -17,6 +17,7 @@ from arro3.io import write_parquet
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused
+from batchq.features.imports.readers.rules import ReadingRules
 from batchq.features.imports.readers.source import open_source
 from tests.support.imports import INPUTS, interrupt, on, split
 from tests.support.workbooks import xlsx
@@ -96,7 +97,8 @@ def test_formula_needs_a_calculated_result(read):
     with_results = edited(data, SHEET, b"1+1</f><v>0", b"1+1</f><v>2")
     assert [row["v"] for row in read.values("f.xlsx", with_results)] == ["0", "2", "0"]
     calculated = edited(data, "xl/workbook.xml", b' fullCalcOnLoad="1"', b"")
-    assert read.values("f.xlsx", calculated) == read.values("f.xlsx", data, rejects_doubtful=False) == [{"v": "0"}] * 3
+    earlier = read.values("f.xlsx", data, rules=ReadingRules(6))
+    assert read.values("f.xlsx", calculated) == earlier == [{"v": "0"}] * 3
 
 
 def test_duration_is_no_number(read):
