@@ -261,3 +261,12 @@ def test_lazy_import_counts_as_what_it_imports(tmp_path, monkeypatch, source):
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     assert digests(1) == digests(1, is_used=True) != digests(22)
     del sys.modules["rules"]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports")
+def test_lazy_import_that_fails_in_any_way_may_be_in_an_unused_branch(tmp_path, monkeypatch):
+    (tmp_path / "speaker.py").write_text("raise OSError('This host has no audio library.')")
+    monkeypatch.syspath_prepend(tmp_path)
+    scope = {"__name__": "__main__"}
+    exec("lazy import speaker\ndef f(x): return speaker.play() if x < 0 else x", scope)
+    assert Fingerprints().of_function(scope["f"]) == Fingerprints().of_function(scope["f"])
