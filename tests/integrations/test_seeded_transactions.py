@@ -1,4 +1,4 @@
-"""A job's saved steps and cursor agree with its database. These tests also run on SQLAlchemy 1.3 and 1.4."""
+"""A job's saved steps and cursor agree with its database. These tests also run on SQLAlchemy 1.4."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

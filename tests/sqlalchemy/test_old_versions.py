@@ -1,4 +1,4 @@
-"""A pool runs an app that uses SQLAlchemy 1. Only version 2 is installed, so the app removes what version 1 lacks."""
+"""A pool runs an app that uses SQLAlchemy 1. Only version 2 is installed, so the app changes its number."""
 
 import pytest
 
@@ -7,11 +7,8 @@ from tests.support.program import Program
 
 AS_VERSION_1 = """
 import sqlalchemy as sa
-from sqlalchemy.engine import Engine
 
-sa.__version__ = "1.4.25"
-dispose = Engine.dispose
-Engine.dispose = lambda self: dispose(self)
+sa.__version__ = "1.4.54"
 """
 TASKS = """
 import sqlalchemy as sa
@@ -46,3 +43,11 @@ def test_a_pool_starts_and_the_integration_names_the_version_that_it_needs(tmp_p
     site.burst()
     [order], [error] = site.notes()
     assert (order, "requires SQLAlchemy 2.0" in error) == (7, True)
+
+
+@pytest.mark.process
+def test_a_pool_refuses_a_version_whose_connections_it_cannot_close(tmp_path):
+    require("sqlalchemy")
+    site = Program(tmp_path, {"tasks.py": AS_VERSION_1.replace("1.4.54", "1.3.24") + TASKS})
+    done = site.run("-m", "batchq", "start", "--burst", "tasks", code=3)
+    assert "does not support SQLAlchemy 1.3.24" in done.stderr
