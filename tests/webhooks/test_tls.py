@@ -43,3 +43,11 @@ def test_bundled_authorities_are_trusted_unless_a_variable_names_others(monkeypa
     assert _tls_context().get_ca_certs()
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     assert _tls_context().get_ca_certs() == []
+
+
+@pytest.mark.parametrize("name", ["missing.pem", "empty.pem"])
+def test_unreadable_authorities_are_refused_with_their_variable(monkeypatch, tmp_path, name):
+    (tmp_path / "empty.pem").touch()
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / name))
+    with pytest.raises(ConfigError, match=f"{name}.*SSL_CERT_FILE"):
+        _tls_context()
