@@ -112,6 +112,13 @@ def test_unfit_function_is_refused_at_once(app, options, message):
         Customers(app, **options)
 
 
+@pytest.mark.parametrize("url", [None, webhooks.Endpoint(URL)])
+def test_value_that_is_not_a_url_enqueues_nothing(app, harness, url):
+    with pytest.raises(TypeError, match="urls: expected a string for the endpoint 2"):
+        Customers(app).deliver.publish("acme", {1: URL, 2: url}, {}, event_id="evt")
+    assert not list(app.jobs())
+
+
 def test_publish_needs_a_look_up(app):
     with pytest.raises(ConfigError, match="publish needs the option `endpoints`"):
         webhooks.register(app).publish("acme", {1: URL}, {}, event_id="evt")
