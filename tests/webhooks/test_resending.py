@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from batchq import App, BatchqError, Breaker, ConfigError, webhooks
 from batchq.cli import resend as command
+from batchq.client import circuits, deliveries
 from tests.support.dashboard import connect
 from tests.webhooks.customers import URL, Customers
 from tests.webhooks.customers import app as app
@@ -154,6 +155,37 @@ def test_row_of_an_endpoint_whose_key_looks_like_an_address_resends_by_that_key(
     have_outage(Customers(app, **OPTIONS, key=webhooks.host_of), harness, network, URL)
     with connect(app) as client:
         assert client.press("/limits", "Resend") == "Sending 4 webhooks now."
+
+
+@pytest.mark.parametrize(
+    ("key", "circuit"),
+    [
+        (webhooks.endpoint_of, "deliver:localhost:80"),
+        (webhooks.endpoint_of, "deliver/endpoint:localhost:80/hook"),
+        (webhooks.host_of, "deliver/endpoint:localhost:80"),
+    ],
+)
+def test_row_decodes_only_the_deliveries_to_its_host(app, harness, network, monkeypatch, key, circuit):
+    customers = Customers(app, **OPTIONS, key=key)
+    have_outage(customers, harness, network, URL, {"other": 400})
+    have_outage(customers, harness, network, "http://LocalHost/hook", {"dead": 400})
+    have_outage(customers, harness, network, "http://localhost:80/hook", {"retry": 503})
+    examined, circuits_of = [], circuits.circuits_of
+    monkeypatch.setattr(circuits, "circuits_of", lambda *given: examined.append(given) or circuits_of(*given))
+    found = deliveries.select_under_circuit(app.store, app.registry, "webhooks", circuit, 0)
+    assert [job.kwargs["event_id"] for job in found] == ["retry", "dead"]
+    assert len(examined) == 2
+
+
+def test_row_whose_key_only_looks_like_a_host_resends_by_that_key(app, harness, network):
+    have_outage(Customers(app, **OPTIONS, key=lambda *args, **kwargs: "tenant:7"), harness, network, URL)
+    with connect(app) as client:
+        assert client.press("/limits", "Resend") == "Sending 4 webhooks now."
+
+
+def test_row_of_a_host_resends_published_deliveries(app, harness, network):
+    have_outage(Customers(app, **OPTIONS), harness, network, "acme:1")
+    assert len(deliveries.select_under_circuit(app.store, app.registry, "webhooks", "deliver:127.0.0.1:80", 0)) == 4
 
 
 def test_page_of_a_delivery_resends_it_in_any_state(app, harness, network):
