@@ -19,7 +19,9 @@ MAX_NAME = 40
 _WORKER = os.path.dirname(__file__)
 _OWN = os.path.join(os.path.dirname(_WORKER), "")
 #: The frames from these files outwards belong to no job. They include the program that started the pool.
-_LOOPS = frozenset(os.path.join(_WORKER, name) for name in ("runner.py", "batch_runner.py", "concurrent.py", "sync.py"))
+_LOOPS = frozenset(os.path.join(_WORKER, name) for name in ("runner.py", "batch_runner.py", "concurrent.py"))
+#: This file calls a handler only through a runner. Its other calls, such as those after a timeout, are no job's.
+_SYNC_WORKER = os.path.join(_WORKER, "sync.py")
 _LIBRARIES = ("<frozen ", *(os.path.join(path, "") for path in (sysconfig.get_path("stdlib"), *site.getsitepackages())))
 _RESUMABLE = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
@@ -59,6 +61,8 @@ def running_calls(innermost: FrameType | None) -> list[Call]:
     """Return the calls of a thread's job, innermost first."""
     calls, frame = [], innermost
     while frame is not None and frame.f_code.co_filename not in _LOOPS:
+        if frame.f_code.co_filename == _SYNC_WORKER:
+            return []
         calls.append(Call.of(frame))
         frame = frame.f_back
     return calls

@@ -53,6 +53,15 @@ def test_application_calls_come_first_and_own_calls_are_left_out():
     assert frames.split_calls([library, own], "batchq.webhooks") == ([library], None)
 
 
+@pytest.mark.parametrize(("caller", "functions"), [("runner.py", ["look"]), ("sync.py", [])])
+def test_library_that_the_worker_calls_after_the_handler_is_not_the_jobs_place(caller, functions):
+    def look():
+        return frames.running_calls(sys._getframe())
+
+    code = compile("look()", os.path.join(os.path.dirname(frames.__file__), caller), "eval")
+    assert [one.function for one in eval(code)] == functions
+
+
 def test_suspended_coroutine_is_followed_through_generators_and_wrappers():
     class Request:
         def __await__(self):
