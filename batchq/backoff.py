@@ -7,8 +7,6 @@ The delay `d` is limited to `cap` before jitter is applied. There are two kinds 
 - Full (AWS Architecture Blog, "Exponential Backoff And Jitter"): a random integer from 0 to `d`.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Sequence

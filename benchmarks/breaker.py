@@ -15,8 +15,6 @@ exceeds its ceilings.
 A further column shows each webhook cell with the defaults of `webhooks.register`. It has no verdict.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

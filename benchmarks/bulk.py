@@ -7,8 +7,6 @@ csv.DictReader, no checks, no checkpoints, and the start of the process is not c
 into one SQLite file: a job with a transaction each, and a batch handler with one for up to 500.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import os

@@ -6,8 +6,6 @@ The CPU time per task includes Redis, and depends less on the machine's other wo
 For `delay`, each system has a process of its own, and the two alternate in short blocks.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -4,8 +4,6 @@ This is the recipe "Outgrowing one primary" of docs/scaling.md, on three primari
 with `sequences` each account is also a sequence. The runs with one queue and with six alternate on the same cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

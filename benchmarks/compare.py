@@ -4,8 +4,6 @@ Each system is installed into its own environment on this Python. Each round mea
 are taken close together. `--report` rebuilds the table and the plot from saved figures.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

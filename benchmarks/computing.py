@@ -4,8 +4,6 @@ A producer enqueues to a queue that no pool serves, with random pauses. Leave it
 handler cannot take the GIL at once from its worker's writing thread, which hides the delay.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

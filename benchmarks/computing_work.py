@@ -1,7 +1,5 @@
 """The handler of computing.py."""
 
-from __future__ import annotations
-
 import time
 
 from batchq import App, current_job

@@ -5,8 +5,6 @@ time of the importer and the pool together, with their start-up, and without tha
 0.17 and no options. The other has `validate=True`, and is imported with `--types handler`. They take turns.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

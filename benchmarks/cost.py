@@ -4,8 +4,6 @@ Each job carries about 100 bytes of JSON. Jobs are measured when pending, when d
 with and without a traceback. Failed jobs are measured both before and after their retry is due.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable

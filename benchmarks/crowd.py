@@ -5,8 +5,6 @@ others are paused: so whatever the machine does meets all alike. The shares are 
 rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -4,8 +4,6 @@ Pages are rendered in this process without the cache. CPU time includes the Redi
 dead as pending, and the first page of each list has ten jobs with 1 MiB of arguments.
 """
 
-from __future__ import annotations
-
 import argparse
 import threading
 import time

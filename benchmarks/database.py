@@ -11,8 +11,6 @@ Needs PostgreSQL's server programs, and the `test` and `test-apps` extras. pgloa
 have pandas, SQLAlchemy, pyarrow and dlt[postgres]. A loader that is missing is reported and skipped.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The wide files of database.py, and their app: orders with 20 columns, of which 11 are not text."""
 
-from __future__ import annotations
-
 import csv
 import inspect
 import random

@@ -5,8 +5,6 @@ which is timed from its first fifth to its end. It then gets 50 jobs a second, a
 that of the pool and Redis. Memory is measured last, as the pool's PSS on Linux and its RSS elsewhere.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

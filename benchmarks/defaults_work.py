@@ -1,7 +1,5 @@
 """The application that `defaults.py` runs. Each system imports only its own library, because memory is measured."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

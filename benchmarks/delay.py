@@ -3,8 +3,6 @@
 python delay.py PORT SERVER_PORT ROUND_TRIP_MS
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

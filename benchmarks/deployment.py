@@ -11,8 +11,6 @@ jobs is left out. The CPU time is that of the pool and Redis, without the produc
 Commands include those that scripts run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The application that `deployment.py` runs. As a program, it sends jobs: `python deployment_work.py JOBS GAP_S`."""
 
-from __future__ import annotations
-
 import os
 import random
 import struct

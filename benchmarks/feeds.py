@@ -9,8 +9,6 @@ importer. Needs PostgreSQL's server programs, and the `test` and `test-apps` ext
 dlt[postgres], or dlt is skipped.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -6,8 +6,6 @@ once a second. The cost of a unit is what the server spent meanwhile, less the c
 includes the enqueue.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

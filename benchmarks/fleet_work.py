@@ -1,7 +1,5 @@
 """The handlers that fleet.py runs. Each unit of work writes one byte when it ends, so counting needs no Redis call."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -4,8 +4,6 @@ Two workers drain no-op jobs. A variant's speed is the CPU time of plain jobs di
 server together. The variants alternate within each repetition.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

@@ -5,8 +5,6 @@ on Redis the time inside scripts by the server's own count; on the spool this pr
 --delayed 1000000` takes 3 GB of memory and some minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable, Iterator

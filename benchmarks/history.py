@@ -4,8 +4,6 @@ Pools with and without history take turns. The size is sampled while a pool work
 Jobs with a password are compared with jobs that have the same text under an ordinary name.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

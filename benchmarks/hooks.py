@@ -1,7 +1,5 @@
 """The app of `webhooks.py`, and the receiver of its deliveries."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -5,8 +5,6 @@ taken from MONITOR, which tells those of clients from those inside scripts; the 
 count of commands. Memory is PSS where the system tells it (shared pages count once), else RSS.
 """
 
-from __future__ import annotations
-
 import argparse
 import threading
 import time

@@ -4,8 +4,6 @@ The figures come from INFO, so commands include those inside scripts, and bytes 
 A month has 30 days.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

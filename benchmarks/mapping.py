@@ -3,8 +3,6 @@
 Both pools are started before the timing. Their runs alternate, so that other load affects both alike.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import statistics

@@ -5,8 +5,6 @@ priority follow, each with three deliveries to healthy receivers and one to a sl
 processes, or their USS on macOS. The app loads Django with `--models` models, so that it has the size of a real site.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

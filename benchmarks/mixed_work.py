@@ -1,7 +1,5 @@
 """The app of `mixed.py`. Each handler appends its name and a number to the file in BATCHQ__OUT."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

@@ -4,8 +4,6 @@ The server (with an append-only file) gets a SIGKILL while a pool works on jobs 
 seconds later. A producer enqueues all the while: into the fallback spool, from which the pool's master forwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

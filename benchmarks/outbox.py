@@ -13,8 +13,6 @@ fails if an event is missing, was not committed, arrives out of order, or was st
 Needs PostgreSQL's server programs, and the `test` and `test-apps` extras.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The app of `outbox.py`: its tables, its producers and the receivers of its webhooks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

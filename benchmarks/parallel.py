@@ -5,8 +5,6 @@ turns, so that other load affects them alike. `Pool.imap` yields results as the 
 and chooses a size for its chunks. Needs NumPy and joblib.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import resource

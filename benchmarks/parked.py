@@ -3,8 +3,6 @@
 The other jobs have an unknown handler. Healthy jobs are sent one at a time, once each of those has been parked.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

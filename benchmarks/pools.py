@@ -1,7 +1,5 @@
 """Starts the pool of any system and measures it from outside. Its jobs count themselves in a file, the ledger."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

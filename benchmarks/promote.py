@@ -4,8 +4,6 @@ All have the same fire-time; a pool of two waits for it. The longest step of Red
 longest answer from a PING each millisecond, beside that of a second before; on the spool a look at the counts is timed.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The last case of `webhooks.py`: the CPU time of receiving an event, in the ingress and in a Starlette view."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hmac

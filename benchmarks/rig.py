@@ -1,7 +1,5 @@
 """What the benchmarks share: servers of their own, real workers, and how figures are shown. Measures nothing itself."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib.util

@@ -4,8 +4,6 @@ One job computes in Python, 20 calls deep, alone or beside 499 jobs that wait 10
 so the job loses the CPU time of the sampler's thread. That is given as a share of one core. Needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The handlers of sampling.py."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -5,8 +5,6 @@ every two seconds, which is the worst case. The idle master has as many differen
 records every 30 seconds, so measure it for at least that long.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

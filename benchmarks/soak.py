@@ -6,8 +6,6 @@ and the last sixth of the run are compared. The exit code is 1 if anything is lo
 process ends that was not killed. Growth is only reported.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import fcntl

@@ -1,7 +1,5 @@
 """The handlers and the producer of soak.py. Both append `kind id time detail` lines to files in the run's folder."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -3,8 +3,6 @@
 Each job has ten empty steps. The variants alternate within each repetition. CPU time is that of the pool and Redis.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from collections.abc import Callable

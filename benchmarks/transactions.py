@@ -4,8 +4,6 @@ Each transaction inserts one row into SQLite, which does not sync. Django has it
 the transaction, and the two variants alternate within each repetition.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

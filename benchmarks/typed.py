@@ -3,8 +3,6 @@
 The figures are the producer's CPU time. The two forms alternate within each repetition. Needs pydantic.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Every job has a key of its own, so none is a duplicate. The variants alternate within each repetition.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

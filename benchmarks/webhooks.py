@@ -27,8 +27,6 @@ The last case receives signed events of 2 KB from 20 senders. It compares the CP
 Starlette view that checks the same signature and calls Celery's `delay`. Only the ingress drops repeated events.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -1,7 +1,5 @@
 """The handlers that the benchmarks run."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -5,8 +5,6 @@ for a handler with annotations. The script reads the same values with xlrd, and 
 1,000 at a time. The figures include start-up and the CPU time of Redis. The two take turns.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

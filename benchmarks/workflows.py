@@ -4,8 +4,6 @@ A run lasts from building the graph to reading its last result, with two idle wo
 its broker and result backend. It runs the chain and the first fan-out size, once for each pool type in --celery.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -5,8 +5,6 @@ They are kept by the tag of their queue, so that a queue that refuses jobs can b
 for such a queue, listings are rare, and the logs supply the new files of the others.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Counts the files of an inbox, at once for a command or in steps for a master."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections import Counter

@@ -4,8 +4,6 @@ A log tells other processes of a new file, so that they need not list new/ to fi
 is never synced and other programs do not write it, so each process still lists new/ when it starts, and now and then.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Counts jobs by handler, group, sequence, status or argument, to show what fills a queue."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import islice
 from typing import NamedTuple

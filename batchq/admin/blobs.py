@@ -1,7 +1,5 @@
 """Finds the files in the `blobs` folder that nothing in the store refers to."""
 
-from __future__ import annotations
-
 import os
 import time
 

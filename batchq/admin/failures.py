@@ -1,7 +1,5 @@
 """Failed jobs, grouped by error, handler, queue or host."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The largest and oldest backlogs of a queue's groups and sequences, and its halted sequences."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import nsmallest
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Pure functions that simulate a retry policy: its delays by attempt, and many jobs that failed at the same time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import NamedTuple

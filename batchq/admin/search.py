@@ -1,7 +1,5 @@
 """Finds queues, batches, workflows and schedules by part of an id or name, and orders the jobs that a search finds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """A live snapshot of queues and workers, refreshed by a thread that limits its load on the store."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """A job's durable steps and signals, as `batchq show` and the dashboard present them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Keeps a `celery beat` that runs beside a pool from sending the entries that the pool runs."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -3,8 +3,6 @@
 A reload starts the steps again without stopping them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from graphlib import TopologicalSorter

@@ -4,8 +4,6 @@ The store accepts a checkpoint only from the worker that holds the job. So an at
 it: a worker that has lost the job ends there, and the job's next attempt knows what is left to do.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any

@@ -1,7 +1,5 @@
 """Answers Celery's remote control commands from the store, on behalf of the running pools."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from signal import Signals

@@ -1,7 +1,5 @@
 """Decodes the entries of Celery's Redis lists into the messages that the batchq transport would have been given."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Carries Celery's events on a Redis server, in the form of kombu's Redis transport, where monitors expect them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Answers the questions that a project's health checks ask of its broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NoReturn

@@ -3,8 +3,6 @@
 Every message has both headers. They hide something if they are not what Celery would derive from the arguments.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

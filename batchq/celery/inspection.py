@@ -1,7 +1,5 @@
 """Builds the replies to Celery's `inspect` commands from the jobs and the pools' reports in the store."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime

@@ -8,8 +8,6 @@ The stream and its numbers come from the process that took the messages. A broke
 cannot give a used key to another message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field

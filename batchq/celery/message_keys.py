@@ -1,7 +1,5 @@
 """Gives the messages of an outcome the same idempotency keys, whichever attempt sends them."""
 
-from __future__ import annotations
-
 import itertools
 import zlib
 from collections import Counter

@@ -4,8 +4,6 @@ A JSON message becomes a job with the task's own arguments. The rest of the mess
 body is kept there unchanged, and the job's arguments are the text that Celery would log.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

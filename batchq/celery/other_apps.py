@@ -1,7 +1,5 @@
 """Names the other Celery apps in the process whose tasks would not reach the pool."""
 
-from __future__ import annotations
-
 from celery import Celery
 from celery._state import _get_active_apps
 

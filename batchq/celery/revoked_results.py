@@ -1,7 +1,5 @@
 """Marks the results of revoked tasks that have not started."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from celery import states

@@ -1,7 +1,5 @@
 """Runs Celery's tracer, and reports how the task ended before the tracer stores or sends anything."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`batchq backoff`: shows a retry policy as a table and a plot, and simulates many jobs failing at once."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Sequence

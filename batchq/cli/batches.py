@@ -1,7 +1,5 @@
 """`batchq batches` and `batchq batch`: the progress of batches."""
 
-from __future__ import annotations
-
 import time
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """`batchq clean-blobs`: deletes the blobs that are no longer needed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

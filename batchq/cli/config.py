@@ -1,7 +1,5 @@
 """`batchq config`: lists each setting with its value, source, flag and environment variable."""
 
-from __future__ import annotations
-
 import click
 
 from batchq.cli.output import Column, OutputTable, json_line

@@ -1,7 +1,5 @@
 """`batchq dashboard`: serves the web dashboard."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """`batchq dead`: dead jobs, grouped by error."""
 
-from __future__ import annotations
-
 import click
 
 from batchq.admin.failures import FAILED, By, FailureGroup, group_failures

@@ -1,7 +1,5 @@
 """Says how far back the history reaches."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 

@@ -1,7 +1,5 @@
 """`batchq groups`: the backlogs of groups and sequences, and halted sequences."""
 
-from __future__ import annotations
-
 import click
 
 from batchq.admin.groups import ORDERS, SCAN_LIMIT, Backlogs, Order, Ranking, read_backlogs

@@ -1,7 +1,5 @@
 """`batchq handlers`: counts and times per handler."""
 
-from __future__ import annotations
-
 import click
 
 from batchq.cli.exits import flush, say

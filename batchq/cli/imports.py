@@ -1,7 +1,5 @@
 """`batchq imports`: lists imports, and follows or cancels one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`batchq jobs`: lists, searches and counts jobs."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Decides which columns of a table share a line on a terminal, and how wide they are."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Errors in the user's code are shown with the user's own frames, without those of batchq and the import system.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

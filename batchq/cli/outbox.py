@@ -1,7 +1,5 @@
 """Finds the app's transactional outbox and job sources for commands that otherwise need only the store."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

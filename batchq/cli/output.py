@@ -3,8 +3,6 @@
 Text from jobs is escaped, so that a payload cannot control the terminal. JSON is UTF-8 in every locale.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Formats the problems that `batchq status` and `batchq top` start with."""
 
-from __future__ import annotations
-
 import re
 
 from rich.cells import cell_len, chop_cells

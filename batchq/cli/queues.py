@@ -1,7 +1,5 @@
 """`batchq pause` and `batchq resume`: stop and restart claims from a queue."""
 
-from __future__ import annotations
-
 import click
 
 from batchq.cli.output import write

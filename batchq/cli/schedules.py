@@ -1,7 +1,5 @@
 """`batchq schedules`: list, show, pause, resume, run and delete schedules."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """`batchq signal`: sends a signal to a job with durable steps."""
 
-from __future__ import annotations
-
 import click
 
 from batchq.cli.enqueue import read_json

@@ -1,7 +1,5 @@
 """`batchq workflows` and `batchq workflow`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from itertools import groupby, islice

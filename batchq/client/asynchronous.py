@@ -1,7 +1,5 @@
 """Derives the async form of a method that waits for the store."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from itertools import islice

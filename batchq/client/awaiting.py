@@ -5,8 +5,6 @@ reference an `__await__` method would change how frameworks treat a view or a re
 checks whether its caller's next instruction is an `await`, and only then returns an awaitable reference.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

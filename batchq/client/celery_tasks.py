@@ -1,7 +1,5 @@
 """What a program without Celery must know of its tasks. `batchq.celery.revocations` describes a revocation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Work that waits in memory for the end of a database transaction, and what its caller can know meanwhile."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Tells a caller that waits for jobs why they have not ended, from a few of them. `waits` finds each job's cause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple

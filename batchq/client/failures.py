@@ -1,7 +1,5 @@
 """The errors of a job that has no result."""
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 from batchq import context

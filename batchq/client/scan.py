@@ -1,7 +1,5 @@
 """Finds the jobs that match a `Selection`. A scan reads outlines, and decodes only the jobs that it has to."""
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections.abc import Iterator, Sequence

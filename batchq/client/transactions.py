@@ -3,8 +3,6 @@
 The rules of each library are in `features/outbox`, whose modules `App` loads together with their library.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Makes a listing examine each job once, and end, although workers and the caller change the queue meanwhile."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """Finds a job by its id while it waits in this process for the end of a database transaction."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Shares query results between viewers, to limit the load that open pages put on the store."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The actions that submit the form for arguments."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Chart geometry, in an SVG view box of 1000 by 100 units."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import groupby

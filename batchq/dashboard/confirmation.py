@@ -4,8 +4,6 @@ The ids are kept in the store, because another process may get the answer. If th
 the jobs that were enqueued, failed or died after the question.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from hashlib import sha256
 

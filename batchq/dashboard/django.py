@@ -1,7 +1,5 @@
 """Serves the dashboard from a Django URLconf, under WSGI or ASGI."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Lays out a workflow from left to right, with one column per level of dependency. Large ones are grouped."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from graphlib import TopologicalSorter

@@ -1,7 +1,5 @@
 """Turns a page's values into HTML or JSON. Also has the static files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass

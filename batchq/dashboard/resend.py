@@ -1,7 +1,5 @@
 """The actions that do what `batchq resend` does: for one webhook delivery, and for the row of an endpoint or host."""
 
-from __future__ import annotations
-
 from batchq.client import deliveries
 from batchq.client.circuits import delivery_handlers
 from batchq.core.formats.states import State

@@ -1,7 +1,5 @@
 """What an action can answer, besides a plain message."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 NOT_REQUEUED = "already changed state, or another job holds the unique key or has replaced it"

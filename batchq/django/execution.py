@@ -1,7 +1,5 @@
 """Runs Django tasks as batchq handlers, and sends the `task_started` and `task_finished` signals."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

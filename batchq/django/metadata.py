@@ -1,7 +1,5 @@
 """Stores the parts of a TaskResult that a job lacks, so that `enqueue` and `get_result` return equal results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

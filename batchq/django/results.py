@@ -3,8 +3,6 @@
 A task's stored result is an object with `value`, `started_ms`, `finished_ms` and `worker`.
 """
 
-from __future__ import annotations
-
 import builtins
 import re
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Tells features how jobs run and end. Workers, the recovery of lost jobs and the sweep call this module."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq.core.formats.schedule import scheduled_run

@@ -1,7 +1,5 @@
 """How a worker reaches durable steps. They are imported when a handler first uses them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """The operations of `batchq.host` on Linux and macOS."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The operations of `batchq.host` on Windows. `posix` says what each one does."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import getpass

@@ -1,7 +1,5 @@
 """Applies a source's rules for an event's id, headers, group and sequence, and warns of those that have no effect."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase, translate

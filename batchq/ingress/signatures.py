@@ -4,8 +4,6 @@ A verifier takes the headers with lower-case names, the raw body, the valid secr
 BadSignature, or returns the provider's id for the event if there is one.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """Keeps diskcache's SQLite connections out of forked workers."""
 
-from __future__ import annotations
-
 import sys
 
 from batchq.system.heap import instances_of, with_subclasses

@@ -1,7 +1,5 @@
 """The built-in middleware of an enqueue. It is apart from that of workers, so that a first send imports less."""
 
-from __future__ import annotations
-
 import sys
 
 from batchq.core.jobs.middleware import Middleware

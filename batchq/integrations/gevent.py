@@ -1,7 +1,5 @@
 """Workers need operating system threads, which gevent's monkey-patching replaces."""
 
-from __future__ import annotations
-
 import sys
 
 from batchq.errors import AppError

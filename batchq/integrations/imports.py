@@ -1,7 +1,5 @@
 """Calls a function once the application has imported a library. Python has no hook for that but a finder."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Gives each forked process its own thread for a logging `QueueListener` whose queue it cannot share."""
 
-from __future__ import annotations
-
 import logging
 import os
 import queue

@@ -1,7 +1,5 @@
 """Thread counts for BLAS and OpenMP, OpenMP across a fork, and NumPy's global random generator."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ A forked process inherits SQLite's record of its parent's locks, but not the loc
 without them, even through connections of its own.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import os

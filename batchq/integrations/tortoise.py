@@ -1,7 +1,5 @@
 """Tortoise ORM keeps its connections in a context variable since 1.0, so only the task that opened them has them."""
 
-from __future__ import annotations
-
 import sys
 from contextvars import Context
 

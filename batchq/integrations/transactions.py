@@ -1,7 +1,5 @@
 """Finds the database transactions that the calling code has open, and reports how they end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Checks the `blobs` folder for the master's status."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

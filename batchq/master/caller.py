@@ -1,7 +1,5 @@
 """Connects a master to the program that forked it with `app.pool()`. The pool stops at once if that program ends."""
 
-from __future__ import annotations
-
 import os
 import platform
 import selectors

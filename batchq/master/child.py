@@ -1,7 +1,5 @@
 """One worker process as the master sees it: what it runs, how it is signaled, and how it ended."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

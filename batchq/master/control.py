@@ -8,8 +8,6 @@ The socket has mode 0600, and works while the store is unavailable. Requests and
     {"ok": true, ...}   {"ok": false, "error": "..."}
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

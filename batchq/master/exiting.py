@@ -1,7 +1,5 @@
 """The orderly exit of a forked child: it runs its own exit functions, never its parent's."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -7,8 +7,6 @@
 Needs the `metrics` extra. `batchq metrics` runs the same server without a pool.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from selectors import BaseSelector

@@ -1,7 +1,5 @@
 """Checks files in a thread, because a network mount that hangs must not keep the master from renewing leases."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

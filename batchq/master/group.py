@@ -1,7 +1,5 @@
 """The workers that serve the same queues: which are missing or surplus, and whether they can boot."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from dataclasses import dataclass, field

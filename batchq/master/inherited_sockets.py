@@ -1,7 +1,5 @@
 """The connections that a worker inherits. It never uses one, because it could read another process's reply."""
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

@@ -1,7 +1,5 @@
 """The command line, environment and directory with which a pool was started, and which a reload uses again."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -10,8 +10,6 @@ adopted by init, has its own session and ignores signals, so that Ctrl-C or a TE
 early. It inherits no other descriptors, and only the variables that an interpreter needs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Turns the samples that workers write to the scoreboard into the places of their jobs."""
 
-from __future__ import annotations
-
 from batchq.core.reporting.places import Place, Share
 from batchq.core.util.clock import monotonic_ns
 from batchq.system.scoreboard import HandlerCall, ScoreboardEntry, Slot

@@ -1,7 +1,5 @@
 """The warnings about a pool's settings, which both `batchq start` and `app.pool(isolated=False)` give."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 

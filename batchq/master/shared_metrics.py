@@ -4,8 +4,6 @@ Every pool is scraped, and a count visits every worker and every pool. Without s
 grow with the square of the fleet's size.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Generator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The store of an isolated `app.pool()`, which no other program uses."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -3,8 +3,6 @@
 An import's counts do not say why a dead job is gone, and they can expire before the next export.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

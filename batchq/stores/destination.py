@@ -1,7 +1,5 @@
 """Compares the stores that two sets of settings select."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Dead jobs stay for weeks, and no setting limits their number by default, so they can be what fills a store."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 from weakref import WeakKeyDictionary

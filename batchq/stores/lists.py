@@ -1,7 +1,5 @@
 """Reads the lists that all queues share. In a Cluster, one of them can be on a failed node while most queues work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any

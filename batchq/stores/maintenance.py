@@ -1,7 +1,5 @@
 """Bounded slices of a queue's maintenance. The master runs them between its other tasks, and the harness in a loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import NamedTuple

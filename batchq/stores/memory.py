@@ -1,7 +1,5 @@
 """The store behind `memory:` and `app.testing()`: the SQL engine on an in-memory SQLite database."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sqlite3

@@ -4,8 +4,6 @@ The record is written after the change, in a call of its own, so it is missing i
 clean-up calls the store directly, and leaves no record.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

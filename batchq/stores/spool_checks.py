@@ -1,7 +1,5 @@
 """Finds a spool that cannot keep jobs, before a job depends on it. Nothing here creates a file of the spool."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

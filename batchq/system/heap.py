@@ -1,7 +1,5 @@
 """Finds objects that forked processes would inherit."""
 
-from __future__ import annotations
-
 import gc
 from itertools import chain, compress
 from operator import call

@@ -1,7 +1,5 @@
 """Opens listening sockets, and tells local clients from others."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Iterable

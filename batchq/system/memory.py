@@ -1,7 +1,5 @@
 """Makes the kernel's OOM killer prefer workers to their master, and reads the memory of this process's cgroup."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

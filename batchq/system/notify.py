@@ -3,8 +3,6 @@
 Messages are datagrams to NOTIFY_SOCKET, and are skipped if it is not set. Sending never blocks, and errors are ignored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Linux kills the child through PR_SET_PDEATHSIG. On other systems, or if a sandbo
 end of file on a pipe whose write end only the parent holds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

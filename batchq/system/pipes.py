@@ -1,7 +1,5 @@
 """Non-blocking pipes for waking a process."""
 
-from __future__ import annotations
-
 import os
 import select
 

@@ -3,8 +3,6 @@
 The arrays are in the order of the pool's queues. A reloaded master maps new memory, because its queues may differ.
 """
 
-from __future__ import annotations
-
 import mmap
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """DNS look-ups that a caller can stop waiting for, and that never wait for the look-up of another name."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from concurrent.futures import Future, wait

@@ -1,7 +1,5 @@
 """Opens batchq's own SQLite databases."""
 
-from __future__ import annotations
-
 from inspect import unwrap
 from typing import TYPE_CHECKING, Any
 

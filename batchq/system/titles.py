@@ -1,7 +1,5 @@
 """Sets the process titles that ps shows on Linux, if setproctitle is installed (the `title` extra)."""
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from types import ModuleType

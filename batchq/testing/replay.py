@@ -1,7 +1,5 @@
 """Replays a saved job up to its position, to see whether the code fits. No step runs, and no store is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple, cast
 

@@ -4,8 +4,6 @@ The harness is synchronous. An awaited call runs it in a helper thread, which se
 plain functions to that loop's thread or to Django's. Other calls run coroutines on a private loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import warnings

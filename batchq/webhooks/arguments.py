@@ -1,7 +1,5 @@
 """Stores the arguments of a delivery, which are sent as text or JSON and so need not keep their classes."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter

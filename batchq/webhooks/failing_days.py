@@ -4,8 +4,6 @@ Their keys start with `webhooks:HANDLER:`. `accepted:NAME` and `accepted:any` ho
 from the Unix epoch, and `failed:NAME` holds a JSON list of the last days with a failure.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from batchq.app import App

@@ -1,7 +1,5 @@
 """Refuses a loop that gives one `job_id` to the webhook deliveries for several endpoints."""
 
-from __future__ import annotations
-
 from batchq.app import App
 from batchq.errors import ConfigError
 

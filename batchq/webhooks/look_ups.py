@@ -1,7 +1,5 @@
 """Calls the application's functions during an attempt: to look up an endpoint, and to report that it is down."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

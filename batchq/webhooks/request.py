@@ -1,7 +1,5 @@
 """The body and the headers of a delivery's request."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Sends one signed POST, and turns the response into the outcome of the job. Only pools import this module."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass

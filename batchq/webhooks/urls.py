@@ -1,7 +1,5 @@
 """Checks the URLs and networks that an application gives, and derives the keys of limits from them."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The parts of an App that pools use. They cannot import `App`, because `App.pool` imports them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """One call of a handler in the sync worker, and the signal that can interrupt it."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Checks a job's deadline just before its handler starts, by the store's clock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

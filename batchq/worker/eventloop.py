@@ -1,7 +1,5 @@
 """Creates the event loop of a concurrent worker, and starts its tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

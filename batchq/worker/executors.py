@@ -4,8 +4,6 @@ Cancelling a task does not stop the thread that it awaits. If the job excludes o
 until that thread ends, or until the master kills the worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future

@@ -1,7 +1,5 @@
 """Reads the calls that a running job is in, from another thread, and tells the application's from the others."""
 
-from __future__ import annotations
-
 import gc
 import os
 import site

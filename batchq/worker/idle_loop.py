@@ -4,8 +4,6 @@ Jobs and hooks leave tasks behind, which may have to end a transaction or keep a
 closes an abandoned async generator in a task of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ This runs in a thread beside the stop hooks. A hook can therefore close a pool o
 started, and a hook that hangs delays neither the end of the programs nor the retry.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

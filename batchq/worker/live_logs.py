@@ -1,7 +1,5 @@
 """Saves the latest log lines of long jobs with their progress, so that operators can read them while the jobs run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """How long a job that needs other code has been parked. Each parking's error entry passes that on to the next."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from batchq.core.util.json import orjson

@@ -1,7 +1,5 @@
 """What the workers of a pool know together: which queues have work, and since when each has waited for a worker."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from itertools import compress
 from math import inf

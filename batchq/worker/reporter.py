@@ -1,7 +1,5 @@
 """Passes the outcomes of a worker on to the history, the log and the listeners of features."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq import log

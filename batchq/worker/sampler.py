@@ -6,8 +6,6 @@ The pauses are exponentially distributed, so no rhythm of a job can match them. 
 sample until it returns, and the job is then still on the same line. That sample also counts for its delay.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

@@ -4,8 +4,6 @@ When a whole pool or a concurrent worker is killed, each running job is recorded
 store's limiters cannot separate them, because a limiter belongs to one queue and a pool serves several.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 The master writes to the pipe that also carries its requests for stacks, and the thread that reads it calls `deliver`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 #: The byte that asks a worker to read its scoreboard slot.

@@ -4,8 +4,6 @@ A cell delivers webhooks, unless its name ends in /plain-N. It then runs an ordi
 a `Breaker` and N attempts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The seeded events of one cell, and what becomes of them. An event is known by its number."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Models of receivers that fail in different ways."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Judges a cell's result against the same events without a breaker."""
 
-from __future__ import annotations
-
 import math
 
 from circuits.cells import scenario_of

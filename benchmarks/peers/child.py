@@ -3,8 +3,6 @@
 Prints one line of JSON. Standard library and the system's adapter only.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import csv

@@ -4,8 +4,6 @@ Connections are reused. A failure raises ValueError, which every adapter retries
 two clients, so they are imported on first use.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import cache
 from typing import Any

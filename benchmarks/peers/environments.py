@@ -4,8 +4,6 @@ They are created on first use in $PEERS_ENVIRONMENTS, or in benchmarks/.environm
 of packages has changed is created again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -4,8 +4,6 @@ A note is 24 bytes at the end of a file in memory, in one write: nobody tears it
 so that nothing is counted through what is measured.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

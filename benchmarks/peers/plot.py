@@ -1,7 +1,5 @@
 """Horizontal bars as SVG, in panels side by side: what a few medians need, without a library."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from xml.sax.saxutils import escape
 

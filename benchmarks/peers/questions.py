@@ -1,7 +1,5 @@
 """What is asked of every system: one function a question, each answers figures by name."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

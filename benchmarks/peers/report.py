@@ -1,7 +1,5 @@
 """Write the table and the plot of the peer comparison from saved measurements."""
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass, replace
 from pathlib import Path

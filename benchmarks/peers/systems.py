@@ -1,7 +1,5 @@
 """The systems that are compared: what each file of `adapters` says on top, read without importing it."""
 
-from __future__ import annotations
-
 import ast
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One run of one system: a Redis of its own, a fleet of workers, the notes of their jobs. Asks nothing by itself."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """MkDocs hooks that include files from outside docs/."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An MkDocs hook that makes the site's search lead to the guides."""
 
-from __future__ import annotations
-
 from typing import Any
 
 #: Words that readers search for, by the guide that answers them.

@@ -1,7 +1,5 @@
 """Reads a directory of any size a few entries at a time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 

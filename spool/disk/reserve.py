@@ -4,8 +4,6 @@ Enqueue is refused early. If another operation runs out of bytes or inodes, the 
 retried. The reserve is created again when enough space is free.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ They can traverse the spool without listing it, and create files in tmp/ and new
 drain can recognize the group's files, and sticky, so members cannot remove or replace each other's files.
 """
 
-from __future__ import annotations
-
 import grp
 
 from batchq.errors import ConfigError

@@ -4,8 +4,6 @@ A write releases the GIL dozens or thousands of times. A handler that computes i
 interval each time, while all other writers wait. An interval that the application has set is left as it is.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

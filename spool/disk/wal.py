@@ -4,8 +4,6 @@ A sync needs no write lock and covers all earlier commits. SQLite syncs the log 
 before taking the lock shortens the time that other writers wait.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

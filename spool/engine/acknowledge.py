@@ -1,7 +1,5 @@
 """The operations on a worker's claimed jobs: admit them, and record their outcomes in any mix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The cursors and progress of jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from batchq.core.formats.states import ResultCode

@@ -1,7 +1,5 @@
 """Gives ready jobs to a worker."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

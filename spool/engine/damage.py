@@ -3,8 +3,6 @@
 Rows are not parsed here: the worker buries one it cannot read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

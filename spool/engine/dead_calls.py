@@ -1,7 +1,5 @@
 """Pending calls of the `on_dead` hooks. A call is in `dead_call` until a worker takes it, and then in `dead_caller`."""
 
-from __future__ import annotations
-
 from batchq.job import DeadCall
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import sql

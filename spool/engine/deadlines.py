@@ -1,7 +1,5 @@
 """The index of unfinished jobs' deadlines. An entry may be out of date, so `expire` checks it against its job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from batchq.core.storage.store import MAX_JOBS

@@ -1,7 +1,5 @@
 """The jobs that wait for a time. Jobs with the same due time keep the order in which they were delayed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Enqueues a call's jobs once per idempotency key, and deletes expired keys."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq.core.formats.states import ResultCode

@@ -3,8 +3,6 @@
 Batches with dead jobs stay. Reading them at every sweep would be slow, so a cursor passes over them once an hour.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from batchq.spool.engine import batches, imports

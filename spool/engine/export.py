@@ -1,7 +1,5 @@
 """Read waiting jobs with their attempt history, and unfinished batches, for migration to another store."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from batchq.core.formats.batch import NOT_ENDED, NewBatch

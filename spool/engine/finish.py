@@ -4,8 +4,6 @@ This is the one place that updates a job's batch, unique key, deadline, permits,
 when it completes, dies or is deleted. The caller subtracts the jobs from the count of their state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 

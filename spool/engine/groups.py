@@ -4,8 +4,6 @@ A turn lasts for as many jobs as the group's weight. While a priority has groups
 group take part as the group "".
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, pairwise

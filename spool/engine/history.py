@@ -1,7 +1,5 @@
 """The history of attempts. `batchq.core.reporting.history` describes its chunks, their names and their streams."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The records of imports, in numbered pages. `batchq.features.imports.reports.queries` describes their content."""
 
-from __future__ import annotations
-
 from batchq.spool.engine.database import Database, QueueTransaction, Transaction
 from batchq.spool.engine.schema import sql
 

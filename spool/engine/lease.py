@@ -1,7 +1,5 @@
 """Workers' leases. A sealed lease remains until all its worker's jobs are acknowledged."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq.core.formats.states import ResultCode

@@ -4,8 +4,6 @@
 limiter that has only the line with its own name needs no turns.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from batchq.core.storage.gates import Line

@@ -1,7 +1,5 @@
 """What happens to a job that leaves its worker without completing."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple

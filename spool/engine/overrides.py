@@ -3,8 +3,6 @@
 `batchq.core.storage.overrides` describes them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from batchq.core.storage.gates import LimiterSpec

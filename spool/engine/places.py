@@ -6,8 +6,6 @@ first gaps. Each gap is used once, so the long list keeps at least half of the s
 handlers get their jobs together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 

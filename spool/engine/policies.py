@@ -1,7 +1,5 @@
 """The part of `insert` that applies unique keys, debounce, deadlines, groups and sequences to new jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq.core.formats.record import PolicyRow, stamp_row, summarize

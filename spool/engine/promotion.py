@@ -1,7 +1,5 @@
 """A master's periodic work on a queue: promotes due jobs, checks limiters and deletes expired bookkeeping."""
 
-from __future__ import annotations
-
 from batchq.core.storage.store import RetentionPeriods
 from batchq.job import Promoted
 from batchq.spool.engine import (

@@ -1,7 +1,5 @@
 """Read-only queries: queue statistics, single jobs and pages of jobs."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import Any, NoReturn

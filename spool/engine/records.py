@@ -1,7 +1,5 @@
 """Reads and writes the columns of the `job` table, and the errors and results in `note`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import starmap

@@ -5,8 +5,6 @@ waiting jobs are therefore reviewed once in each interval. Each costs a claim in
 takes only _PER_SECOND limiters in each second. A spool has few masters, so each keeps its progress in memory.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from batchq.core.storage.gates import RECHECK_MS, Line

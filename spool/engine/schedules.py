@@ -1,7 +1,5 @@
 """Schedule records: compare-and-swap, together with the enqueue of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

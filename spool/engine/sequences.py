@@ -3,8 +3,6 @@
 The first job of a sequence is in its usual state. The others are blocked: they are delayed without a due time.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

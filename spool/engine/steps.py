@@ -3,8 +3,6 @@
 A journal counts only if its job is marked as durable. An older release deletes a job without its journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq.core.formats.record import (

@@ -3,8 +3,6 @@
 A 0.1.0 worker ends jobs without updating the index, so an entry is checked against its job before it is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The jobs that limiters have woken and that have not asked for admission (the table `woken`)."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Crashes cannot cause these, because transactions are atomic. Faulty hardware, manual edits, salvage and bugs can.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ local server, CPU work, failing jobs, jobs that kill their worker, delayed jobs 
 store's counts with independent ones: an SQLite table, the server, and a log of attempts.
 """
 
-from __future__ import annotations
-
 import random
 import signal
 import threading

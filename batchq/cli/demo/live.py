@@ -1,7 +1,5 @@
 """`batchq demo --dashboard`: serves the dashboard on a running pool until it is interrupted."""
 
-from __future__ import annotations
-
 from batchq.cli.dashboard import require_extra, serve
 from batchq.cli.demo import ended_by_sigterm, shop
 from batchq.cli.demo.pool import DemoPool

@@ -1,7 +1,5 @@
 """Generates the demo's input from a seed, writes it to the folder and enqueues it."""
 
-from __future__ import annotations
-
 import csv
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The demo's workers: a real `batchq start` in a subprocess."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Shows the demo's progress on stderr: bars on a terminal, and periodic lines elsewhere."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 It counts its requests and responses, and the summary compares those counts with the store's.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Prints the demo's summary, as a table with checks or as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

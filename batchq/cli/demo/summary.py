@@ -1,7 +1,5 @@
 """Collects the store's counts and the independent counts, and compares them. Prints nothing."""
 
-from __future__ import annotations
-
 import sqlite3
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """`batchq spool accept`, `share`, `vacuum` and `sql`."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Each step first writes to Redis and then changes the spool, so the command can b
 spool/FORMAT.md states the treatment of every table.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 Only such jobs need SQLite, so their module is imported when some are found.
 """
 
-from __future__ import annotations
-
 from batchq.cli.exits import say
 from batchq.core.util.text import plural
 from batchq.errors import BatchqError, StoreUnavailable

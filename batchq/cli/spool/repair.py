@@ -1,7 +1,5 @@
 """`batchq spool check`, `dump`, `load` and `salvage`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

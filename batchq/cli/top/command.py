@@ -1,7 +1,5 @@
 """`batchq top`: the live view."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """The event loop of `batchq top`. It draws on the alternate screen, and restores the terminal on exit."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

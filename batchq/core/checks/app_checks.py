@@ -1,7 +1,5 @@
 """The mistakes that an app's declarations and settings show, without any job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Makes a worker's checks of a call's arguments in a tool, before the job is stored or the code is deployed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Refuses the sizes that a pool cannot have, or that its app's handlers cannot run with."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from batchq.core.handlers.registry import HandlerSpec, Registry

@@ -3,8 +3,6 @@
 None fits every annotation, and only the first item of a list or a dict is examined.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import EnumType

@@ -3,8 +3,6 @@
 A file is written once, and synced before anything refers to it. Its name starts with the `store_key` of its writer.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable

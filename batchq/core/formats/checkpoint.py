@@ -1,7 +1,5 @@
 """The stored form of a job's cursor and progress: the line `<sequence> <token> <worker>`, then a JSON object."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -7,8 +7,6 @@ do not decode the rows. Its checkpoint is a hexadecimal bit set of the rows that
 that set and the corrected rows in `kwargs`. See `batchq.core.formats.batch.size_in_batch` for its id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ The check is a round trip through orjson. Members of int and str enums equal the
 `pack` also accepts NumPy scalars and Django's choices, which it looks for only after the check has failed.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import math

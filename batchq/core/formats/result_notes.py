@@ -5,8 +5,6 @@ whitespace, so that it remains one JSON value for every reader, in any language 
 compressed with zlib, and written with a space for each 0 bit and a tab for each 1 bit.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A schedule's definition and its stored state. Both are plain data, so a master needs none of the app's code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from hashlib import sha256

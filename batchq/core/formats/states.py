@@ -1,7 +1,5 @@
 """The states of a job, the result codes of store operations, and a queue's totals."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

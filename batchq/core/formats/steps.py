@@ -4,8 +4,6 @@ A journal is a list of entries that only grows. An entry is a JSON object with a
 or nothing. The store puts its time and a space in front of each, and never parses one.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -11,8 +11,6 @@ Tags are read only in an argument or a result that is marked as tagged, so other
 marked value, such a dict is stored as a list of pairs. NumPy is never imported, and nothing is unpickled.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

@@ -3,8 +3,6 @@
 The stores know nothing about graphs. `batchq.features.workflows` implements those once, for every store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 

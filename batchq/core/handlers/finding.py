@@ -1,7 +1,5 @@
 """The result of a check by `batchq doctor` or `batchq spool check`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 #: While this holds, pools may be unable to report that they run.

@@ -4,8 +4,6 @@
 app.limit_queue("webhooks", limit=200)
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

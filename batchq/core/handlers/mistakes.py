@@ -1,7 +1,5 @@
 """Warnings about programs that run, but not as their authors meant. docs/reference/logs.md lists them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq import log

@@ -4,8 +4,6 @@ To add an option, add a row to `OPTIONS`, a field to `HandlerSpec` or `JobOption
 signatures. docs/reference/options.md lists the options and the refused combinations.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The points at which the adapter of another library takes part in the life of a pool."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING

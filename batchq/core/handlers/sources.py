@@ -1,7 +1,5 @@
 """Places outside the store where an app's jobs can wait, such as another library's broker."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from typing import Protocol
 

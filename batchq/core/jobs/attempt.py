@@ -1,7 +1,5 @@
 """One attempt to run a job: its validated row, its limits, and the view that a batch handler gets."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 A caller's own `enqueue` raises. Code that passes on accepted work, such as a relay, has nobody to tell, and logs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 

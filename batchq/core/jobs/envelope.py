@@ -1,7 +1,5 @@
 """Builds new jobs, from a call or from an envelope: the JSON object that describes a job in an import or inbox file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Lets overlapping webhook deliveries take turns at the application's code. See `batchq.worker.deliveries`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Who is making a change, for the history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Decides which errors are alike, by removing the data that differs from job to job."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Finds the `Secrets` of a job, which are what `mask` hides in its arguments, and shows a job without them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Where a running job is and where its time goes, as pools report it and tools show it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """A run: the record that one attempt of a job leaves in its queue's history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """What tools call a delayed job that sleeps, waits for a signal or needs a deployment."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Literal, get_args
 

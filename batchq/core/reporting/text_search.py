@@ -1,7 +1,5 @@
 """Finds text in the JSON of jobs and runs, ignoring case."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -4,8 +4,6 @@ Carriage returns and cursor movements overwrite earlier text, as on a terminal, 
 drawn after a carriage return is a progress bar. Bars have their own limit, so that they displace no other line.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each type parses one value from a flag, variable, file or code, or raises Invali
 name nor its source; `config` adds both to the error.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

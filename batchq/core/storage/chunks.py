@@ -1,7 +1,5 @@
 """Splits work into chunks that one store call can carry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 

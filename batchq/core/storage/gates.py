@@ -67,8 +67,6 @@ The time at which a job gives up waiting is kept in the index of deadlines, unle
 This module has the shared types. `spool/engine/limiter.py` and `lua/lib/limiter.lua` implement the rules.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b, sha256

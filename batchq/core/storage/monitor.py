@@ -1,7 +1,5 @@
 """Store queries for operators: fast scans of long job lists, and the history of queue statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple, Protocol
 

@@ -11,8 +11,6 @@ this, and every claim returns the distinct tags of its queue. Their number does 
     limit OWNER    One of its limiters has a concurrency limit.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import astuple, dataclass
 

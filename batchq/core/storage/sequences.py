@@ -1,7 +1,5 @@
 """The places of jobs in their sequences, and the order in which requeued jobs return to them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The clock that stores use, which tests can replace. Stored times are whole milliseconds since the epoch."""
 
-from __future__ import annotations
-
 import time
 from typing import Protocol
 

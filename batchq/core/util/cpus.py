@@ -1,7 +1,5 @@
 """How many CPUs this process can use."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

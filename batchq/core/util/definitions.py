@@ -1,7 +1,5 @@
 """Where a function was defined: in a module that a pool can import, or in a script or an interactive session."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

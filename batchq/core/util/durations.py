@@ -1,7 +1,5 @@
 """Durations as applications give them."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 

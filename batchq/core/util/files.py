@@ -1,7 +1,5 @@
 """Writes files so that they survive a power failure."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -4,8 +4,6 @@ uWSGI forks without running Python's hooks. State that a child must not use ther
 compares the pid on every use. Hooks are only for work that has to happen at the moment of the fork.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

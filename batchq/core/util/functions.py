@@ -1,7 +1,5 @@
 """Checks on the functions that an application passes to batchq, so that none is called without running its body."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import partial

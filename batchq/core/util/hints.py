@@ -1,7 +1,5 @@
 """Remedies for common mistakes, mostly names that users know from other job queues."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast

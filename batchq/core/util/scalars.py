@@ -1,7 +1,5 @@
 """Converts NumPy scalars and enum members to the built-in values that equal them. NumPy is never imported."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Standard Webhooks secrets and signatures, shared by delivery and the ingress."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ member to its value would leave the data behind, so it is kept, with a warning. 
 because pools would not find the jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from typing import Any

@@ -1,7 +1,5 @@
 """Text helpers shared by several layers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 #: The maximum length of an error message, in characters.

@@ -3,8 +3,6 @@
 Versions of cronsim differ on expressions such as `9-9/2`, so all hosts need the same one.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
 from typing import NamedTuple

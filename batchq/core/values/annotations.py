@@ -1,7 +1,5 @@
 """Tells which kinds of types an annotation names, without loading msgspec or pydantic."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import is_dataclass

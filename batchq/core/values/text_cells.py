@@ -1,7 +1,5 @@
 """Converts the cells that an import has left as they were, usually because it had no app."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Each page is a function that returns the values for the template of the same name, and for its JSON reply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from batchq.dashboard.context import Context, Values

@@ -1,7 +1,5 @@
 """The pages about batches, imports and workflows."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import chain, islice, repeat
 from typing import NamedTuple

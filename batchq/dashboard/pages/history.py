@@ -1,7 +1,5 @@
 """The pages about the past: runs, and each handler's figures over time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The pages about limiters and retry policies."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import chain
 from typing import NamedTuple

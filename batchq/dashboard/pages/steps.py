@@ -1,7 +1,5 @@
 """The part of a job's page that shows its durable steps and signals."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from batchq.admin.timeline import Timeline, describe_cancellation

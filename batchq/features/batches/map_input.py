@@ -5,8 +5,6 @@ body of the caller's loop. So by default the caller reads it, and returns to its
 is an empty queue. `background_input=True` reads any input in a thread or task of its own.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import AsyncIterable, Callable, Collection, Iterable, Iterator

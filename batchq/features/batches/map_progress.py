@@ -1,7 +1,5 @@
 """The progress bar of a map."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager

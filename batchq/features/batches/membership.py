@@ -1,7 +1,5 @@
 """Finds out whether the calling code runs as one of a batch's jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextvars import ContextVar, copy_context
 

@@ -1,7 +1,5 @@
 """Tells the readers of a batch or an import that results are missing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq import log

@@ -5,8 +5,6 @@ Masters add what their workers have counted to the current slot of each ring. A 
     [start, {release: [when a pool with it started, {handler: {meter cell: count}}]}]
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The attempt that is running: its start from its master's report, and its log from the job's checkpoint record."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Samples hold running totals, so any number of masters can write them, and a missed sample loses no jobs from a chart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The master's tasks that store samples of the queues and the handlers' statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The interface through which an import reports to the command or to the Python API."""
 
-from __future__ import annotations
-
 from batchq.features.imports.send.run import RowCounts
 from batchq.job import Job
 

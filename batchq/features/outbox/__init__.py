@@ -6,8 +6,6 @@ and a child of each master sends what is left (`tasks` and `relay`). Senders tak
 same table, whatever schema the application has selected (`location`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary

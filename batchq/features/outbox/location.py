@@ -4,8 +4,6 @@ An application can point its connection at another schema, with `SET search_path
 the schema in which a new connection, such as the relay's, finds the table.
 """
 
-from __future__ import annotations
-
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The outbox's Prometheus metrics."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Reads the outbox tables for `batchq status`, `batchq metrics` and the dashboard. No pool has to run."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from typing import NamedTuple
 from weakref import WeakKeyDictionary

@@ -1,7 +1,5 @@
 """The outbox in a SQLAlchemy database."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Sends the jobs that wait for the commit of a SQLAlchemy session. Importing this module adds its listeners."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Chooses the connection for a session's outbox rows, by the connections that it has written to."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache

@@ -3,8 +3,6 @@
 It is sent after a rollback too. batchq has to find the session itself, so a wrong guess may only delay a job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

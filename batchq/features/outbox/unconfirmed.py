@@ -5,8 +5,6 @@ sent without a confirmation, and kept. Their idempotency keys make the confirmed
 wait, because they would overtake an earlier job that a failover loses. So does a row that commits behind the cursor.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from batchq.core.storage.store import Store

@@ -1,7 +1,5 @@
 """Compares arrays by their contents if their pickles differ for equal values, as those of tensors do."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from hashlib import sha256

@@ -7,8 +7,6 @@ One file holds a series of pickles: the function, and then dicts of definitions.
 is sent once. A second file lists the names whose pickles are complete.
 """
 
-from __future__ import annotations
-
 import functools
 import marshal
 import pickle

@@ -1,7 +1,5 @@
 """`batchq.map(preload=False)`: the usual master, in a new interpreter. Only its workers load the function."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import socket

@@ -4,8 +4,6 @@ It reads as far ahead as `handler.map` does, and divides those items among four 
 travels alone, and a group of short ones takes about an eighth of a second.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 from binascii import b2a_base64

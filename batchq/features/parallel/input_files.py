@@ -4,8 +4,6 @@ A file that any call writes is an output, and does not count. A folder that a ca
 and its path ends with a slash.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

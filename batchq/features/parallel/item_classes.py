@@ -1,7 +1,5 @@
 """Tracks the classes and functions that items refer to, whose digests are part of the names of saved results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 from typing import NamedTuple

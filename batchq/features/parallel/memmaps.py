@@ -1,7 +1,5 @@
 """A worker gets a copy of a `numpy.memmap`, which is read-only because writes to it would not reach the file."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Passes values and exceptions between a map and its workers."""
 
-from __future__ import annotations
-
 import errno
 import os
 import pickle

@@ -1,7 +1,5 @@
 """The pool of one map."""
 
-from __future__ import annotations
-
 import pickle
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tells from the call stack whether code runs in a web request or a job."""
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 

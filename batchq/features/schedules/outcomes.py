@@ -5,8 +5,6 @@ does not, because 0.2.0 masters rewrite its record without the fields that they 
 an attempt writes its outcome afterwards.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Checks cron expressions, time zones and intervals that come from end users. The messages are meant for them."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise, takewhile

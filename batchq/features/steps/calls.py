@@ -1,7 +1,5 @@
 """A handler's calls of `step`, `sleep` and `wait_for`, and the mistakes that could skip one."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """An anyio task group cancels its scope when its first task has compensated. That interrupts all later work in it."""
 
-from __future__ import annotations
-
 import math
 import sys
 from contextlib import AbstractContextManager, nullcontext

@@ -4,8 +4,6 @@ A child is in a batch without a record, like a step of a workflow. Its end there
 atomically, and the forwarder delivers that event to the parent.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """Reads a job's steps and signals for tools, and builds the entry that restarts a job."""
 
-from __future__ import annotations
-
 import shlex
 from typing import NamedTuple
 

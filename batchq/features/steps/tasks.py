@@ -4,8 +4,6 @@ This reads private state of asyncio. If that changes, a task seems to be at work
 early.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Collection, Iterable, Iterator

@@ -3,8 +3,6 @@
 Without this, a replay would end all saved calls at once, and a race between them could have another winner.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The compensations release the semaphore, so each of these tasks would otherwise 
 task is held at its first step and not cancelled there, because a TaskGroup would take a cancelled task for a success.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Steps that are added to a workflow, by its submission or by a running step. They are stored in chunks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Decodes workflow events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """List, inspect, cancel and resume workflows."""
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The master's task that advances workflows and forwards batch callbacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Adjusts the number of workers to the backlog, for a pool that was started with `-n MIN:MAX`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from math import ceil

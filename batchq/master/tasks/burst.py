@@ -1,7 +1,5 @@
 """Decides when a pool that was started with --burst, or whose `app.pool()` block is ending, has nothing left to do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Handles the signals that a master receives, and the requests from its control socket and from the store."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Reports a job that seems to wait for a thread that did not survive the fork. It needs Linux, and ends no job."""
 
-from __future__ import annotations
-
 from math import inf
 from pathlib import Path
 

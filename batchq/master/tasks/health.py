@@ -1,7 +1,5 @@
 """The tasks that watch workers: time and memory limits, slow boots, and a group that claims nothing."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Collection, Iterable

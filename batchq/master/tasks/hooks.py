@@ -1,7 +1,5 @@
 """Calls the app's pool hooks, and reports what the adapter of another library needs to know about a pool."""
 
-from __future__ import annotations
-
 import resource
 from collections import Counter
 from collections.abc import Iterator, Sequence

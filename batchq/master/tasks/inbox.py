@@ -1,7 +1,5 @@
 """The master's tasks for the jobs that are spooled on this host."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator
 from functools import partial

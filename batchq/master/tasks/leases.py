@@ -1,7 +1,5 @@
 """The tasks that renew the leases of this pool's workers, and recover the jobs of dead workers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """The master's store tasks, apart from leases and the inbox: due jobs, retention and reports."""
 
-from __future__ import annotations
-
 import contextlib
 import selectors
 from collections import deque

@@ -1,7 +1,5 @@
 """Kills the largest worker before the kernel kills the whole container for lack of memory."""
 
-from __future__ import annotations
-
 import os
 
 import psutil

@@ -1,7 +1,5 @@
 """Warns that jobs may run old code: that of this pool, or that of another pool on this host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 

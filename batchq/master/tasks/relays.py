@@ -4,8 +4,6 @@ Their calls can hang or run the app's code, so the master only keeps them runnin
 each pass, and ends when that pipe is closed, as it is on a reload.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import signal

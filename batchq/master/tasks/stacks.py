@@ -7,8 +7,6 @@ signal for faulthandler. That is the last resort, because reading the stacks of 
 The same pipe carries requests to `worker.sampler`, which finds the places of long jobs and never needs that signal.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import fcntl
 import os

@@ -4,8 +4,6 @@ A batch begins in Redis with the counts of its ended jobs, and its other jobs jo
 only after the last of them has left the spool, so that its callbacks cannot run early.
 """
 
-from __future__ import annotations
-
 from batchq.core.util.json import orjson
 from batchq.spool import SpoolStore
 from batchq.stores.redis.store import RedisStore

@@ -4,8 +4,6 @@ A file's name there starts with the id of the server process that received it. I
 work/ and is forwarded again, and its idempotency keys skip the jobs that survived.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ Other programs and earlier releases write no log, so each call also reads a few 
 them unless the inbox is large.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Such a write waits for its confirmation, but goes on without it, because a failo
 rely on it. That is not true in a cluster, where those may be on another node. There, the caller must repeat the write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """Asks for claims and decodes them. Large rows are read with a command, because Lua copies and hashes every string."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Estimates a server's time from this host's, so that a call can say when it was made without a round trip."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Decodes the outlines of many jobs directly from the usual formats of `notes.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads the ids of the jobs in a state, page by page. A cursor keeps its place while other jobs come and go."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds and repairs damaged data for `batchq doctor`. Every method is safe while workers are running."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from batchq.core.formats.states import TOTALS

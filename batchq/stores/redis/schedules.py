@@ -1,7 +1,5 @@
 """Schedule records on Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq.core.formats.record import MAX_DISPLAY_MS

@@ -1,7 +1,5 @@
 """The format version of a queue's data. See docs/internals/redis-layout.md for how to raise it."""
 
-from __future__ import annotations
-
 import re
 
 from batchq.errors import StoreCorrupt, StoreVersion

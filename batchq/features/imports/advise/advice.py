@@ -1,7 +1,5 @@
 """Tells the operator about rows that an import has repeated, dropped or rejected. This changes no job."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence

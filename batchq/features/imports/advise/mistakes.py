@@ -1,7 +1,5 @@
 """Finds the mistakes of the program that starts an import. They do not concern the person who uploaded the file."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Counts the rows that --only-changed leaves out although their jobs are dead. This changes no job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain

@@ -1,7 +1,5 @@
 """Finds the columns whose cells can reach the handler as another value, although no row is rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date

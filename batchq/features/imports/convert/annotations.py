@@ -1,7 +1,5 @@
 """Chooses the type of a column from its annotation. docs/reference/import-formats.md has the same table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import date, datetime
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Builds a job from a row: either from arguments for one handler, or from an envelope that describes a whole job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """Selects and renames columns, and matches them to a handler's parameters. This is the same for every format."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

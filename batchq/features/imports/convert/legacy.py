@@ -4,8 +4,6 @@ An import that one of them started must reject the same rows when it resumes. Ac
 boundaries, which would skip that row and repeat another. `readers/rules` says which of them apply.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from batchq.core.handlers.options import ORDER_FIELDS

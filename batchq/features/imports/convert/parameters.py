@@ -4,8 +4,6 @@ A resumed import does not see the optional parameters that a deployment has adde
 or columns than before, which would shift its chunks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from contextlib import AsyncContextDecorator, ContextDecorator
 from inspect import Parameter, Signature, unwrap

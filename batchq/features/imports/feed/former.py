@@ -3,8 +3,6 @@
 Its keys are never copied, because a moved store looks exactly like staging beside production.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import replace

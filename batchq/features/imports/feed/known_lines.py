@@ -4,8 +4,6 @@ The key file lists the key of every record, with the hash of its line if it has 
 lacks are among those whose line was not skipped. A skipped line is read after all if its record needs attention.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence

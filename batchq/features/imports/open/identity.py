@@ -1,7 +1,5 @@
 """What identifies an import across runs. A change here stops the imports of earlier releases from resuming."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Opens an input, and checks its columns against the handler. An import that has begun keeps its reading rules."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager

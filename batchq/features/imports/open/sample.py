@@ -1,7 +1,5 @@
 """The first rows of an input, which are examined before anything is enqueued."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """Decides the types of one file's columns, from --types, the annotations and the file's last import."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

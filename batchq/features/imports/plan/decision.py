@@ -1,7 +1,5 @@
 """Decides how a call relates to the last import of its source. Only `LastImport.read` does any I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """Finds, during a dry run, what the worker would do with each row's arguments. This changes no count."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from datetime import date

@@ -1,7 +1,5 @@
 """Gathers what is known about the last import of an open input, and asks `decision` what to do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Tells a dry run what the real run would do, by taking its decisions without a lock and without executing them."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from dataclasses import replace

@@ -4,8 +4,6 @@ An import of changed rows leaves out rows that are waiting or dead in earlier im
 directory, so that the next comparison checks them too.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds out what an edit of the handler's annotations has changed since a file's last import. This does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from typing import Any

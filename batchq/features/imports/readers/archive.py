@@ -1,7 +1,5 @@
 """Zip archives, including xlsx workbooks. The limits are checked before anything is unpacked."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 import zlib

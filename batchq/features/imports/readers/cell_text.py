@@ -1,7 +1,5 @@
 """The text of a workbook's cell, given its value and its number format. This is the same for xlsx and xls."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import datetime, time, timedelta

@@ -1,7 +1,5 @@
 """Finds the order of day and month in a sorted file whose sample has only the first twelve days of a month."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from itertools import groupby, islice

@@ -1,7 +1,5 @@
 """Applies the rules of --exclude-rows, each of which names a column and the text of a cell."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Reads JSON that starts with an object: a stream of objects, or an array of rows inside a wrapper object."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress

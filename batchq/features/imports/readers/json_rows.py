@@ -4,8 +4,6 @@ An array is split by scanning for brackets and strings, so that only one element
 one can be skipped. ijson would return values or events, but a rejected row is reported with its text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple

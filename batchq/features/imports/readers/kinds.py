@@ -8,8 +8,6 @@ Users write `int`, or `int?` if the column is optional. `--types handler` can ad
 - `int as text`: the job gets the cell for its parameter's own validator. The type only helps to detect the spelling.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any, NamedTuple

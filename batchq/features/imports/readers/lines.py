@@ -3,8 +3,6 @@
 Only LF, CRLF and CR end a line. Other separators, such as U+2028 and form feed, are ordinary text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple

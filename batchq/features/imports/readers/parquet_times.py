@@ -3,8 +3,6 @@
 pyarrow knows no summer time after 2037, and ignores the `tzdata` package.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cache

@@ -1,7 +1,5 @@
 """The results of the readers: valid rows with their values, and rejected rows with a reason."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ A line is known by a hash of its bytes. The hash is seeded with all the rules th
 above it have decided, such as a column's currency. So a known line gives the same row as before, and decides nothing.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable, Sequence

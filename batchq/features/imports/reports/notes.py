@@ -4,8 +4,6 @@ These are the rows that were skipped as duplicates, and the edits of rows that s
 rows in the import's record, as `ImportRecord.note_pages` pages with one `Note` as a JSON list on each line.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

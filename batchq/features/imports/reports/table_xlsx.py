@@ -1,7 +1,5 @@
 """Writes a table as a workbook. Every cell is text, so a spreadsheet neither evaluates nor reformats it."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Decides how long an import waits for room in a queue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

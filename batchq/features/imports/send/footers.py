@@ -4,8 +4,6 @@ This is only advice. A rule names a row's first cell if the accepted rows have n
 ends with a word for totals. No rule matches an accepted row of the sample.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Holds back the rows that follow a rejected row in a sequence with `halt_on_dead`, by rejecting them too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

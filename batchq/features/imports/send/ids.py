@@ -1,7 +1,5 @@
 """Finds the rows that the store dropped because a job of another handler has their id."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Derives from the options and the handler how the rows of an open input become jobs."""
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import Any

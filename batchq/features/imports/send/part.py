@@ -1,7 +1,5 @@
 """The run of one input. It passes each event to the user, the state file, the rejects file and the store's record."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress

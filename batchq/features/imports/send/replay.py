@@ -3,8 +3,6 @@
 A chunk is known only by its number, so one row more or less in a stored chunk would repeat or skip a later row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from batchq.core.storage.store import Store

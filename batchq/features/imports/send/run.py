@@ -1,7 +1,5 @@
 """Sends rows as numbered chunks, each under its idempotency key, and counts what became of them."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

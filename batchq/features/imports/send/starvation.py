@@ -4,8 +4,6 @@ Only then is the job snoozed. Any other wait can end by itself, and a handler ma
 example because it deletes its file.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from batchq.client.producer import Producer

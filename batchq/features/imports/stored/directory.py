@@ -9,8 +9,6 @@
 - "held": a short-lived mark on a worker whose import waits for a full queue. It has no owner; see `Starvation`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass

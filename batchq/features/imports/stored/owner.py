@@ -1,7 +1,5 @@
 """The owner of an import: the group and the metadata that its call gave."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ refers to. It detects a changed file, changed options, a second importer, and id
 It is kept in the store's `Directory` and in a local file, beside which are the digests of the rows.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Credential providers for passwords that change. redis-py calls them for every new connection."""
 
-from __future__ import annotations
-
 import pkgutil
 from pathlib import Path
 

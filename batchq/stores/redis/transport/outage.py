@@ -1,7 +1,5 @@
 """Tracks whether a server is unavailable."""
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """Finds out whether a failed cluster node answers again, without making calls to other nodes wait."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Translates error replies and redis-py's exceptions into batchq's errors."""
 
-from __future__ import annotations
-
 import ssl
 from typing import Any, NoReturn
 

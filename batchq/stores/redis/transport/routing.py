@@ -3,8 +3,6 @@
 redis-py's cluster pipeline cannot send now and read later, which pipelined claims and blocking waits need.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol, Self
 

@@ -4,8 +4,6 @@ After SENTINEL FAILOVER the old primary accepts writes for about ten more second
 clients no sign of that, so the sentinels are polled while connections are in use.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, NamedTuple, cast
 

@@ -1,7 +1,5 @@
 """Parses Redis URLs with redis-py, adding the Sentinel and Cluster forms and stricter validation."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from dataclasses import dataclass, field
