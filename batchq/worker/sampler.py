@@ -4,6 +4,9 @@ A thread does this while it has the GIL, so it needs no signal, and the jobs exe
 
 The pauses are exponentially distributed, so no rhythm of a job can match them. A C call that holds the GIL delays a
 sample until it returns, and the job is then still on the same line. That sample also counts for its delay.
+
+A job gives up the GIL after Python's switch interval, or at its next I/O. So a loop that computes for 2 ms between two
+writes would always be seen writing. The thread therefore sleeps once more, briefly, with a much shorter interval.
 """
 
 import random
@@ -16,6 +19,7 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from batchq.core.util.clock import monotonic_ns
+from batchq.core.util.forks import Stage, on_fork
 from batchq.system.scoreboard import Sample, ScoreboardEntry, Slot
 from batchq.worker.frames import Call, label, split_calls
 
@@ -29,8 +33,12 @@ PAUSE_S, MAX_CPU_SHARE = 0.1, 0.005
 MAX_CALLS, MAX_SHARES, MAX_LINES = 5, 4, 3
 #: The time of further functions counts only towards an attempt's total.
 MAX_FUNCTIONS = 200
+#: Python's switch interval, and the one during the brief sleep. An application that sets its own keeps it.
+_USUAL_SWITCH_S, _SHORT_SWITCH_S = 0.005, 0.0002
+_MAX_BRIEF_S = 2 * _USUAL_SWITCH_S
 
 _requests: SimpleQueue[None] = SimpleQueue()
+_never_set = threading.Event()
 
 
 def request_sample() -> None:
@@ -89,6 +97,7 @@ class Sampler:
 
     def start(self) -> None:
         """Call this with signals blocked."""
+        on_fork(Stage.WORKER, in_child=_restore_switch_interval)
         threading.Thread(target=self._run, name="batchq-sampler", daemon=True).start()
 
     def _run(self) -> None:
@@ -98,6 +107,9 @@ class Sampler:
                 due_ns = monotonic_ns() + int(self._next_pause_s(mean_s) * 1e9)
                 is_requested = self._wait(due_ns)
                 cpu_s = time.thread_time()
+                # After a longer delay, a C call has held the GIL, or several threads compete for it.
+                if self._profiles and monotonic_ns() - due_ns < _MAX_BRIEF_S * 1e9:
+                    due_ns = _interrupt_after(self._random.uniform(0, _MAX_BRIEF_S))
                 late_s = max(0, monotonic_ns() - due_ns) / 1e9
                 self.sample(mean_s + late_s, min_age_s=0 if is_requested else LONG_S)
                 # A single slow sample may have run the garbage collector.
@@ -129,6 +141,26 @@ class Sampler:
                 profile.add(calls[0], min(seconds, (now_ns - job.started_ns) / 1e9))
                 job.entry.set_sample(job.number, profile.sample(calls, library))
         self._profiles = profiles
+
+
+def _interrupt_after(seconds: float) -> int:
+    """Sleep, and then take the GIL without waiting for a job's next I/O. Return when the sleep should have ended."""
+    due_ns = monotonic_ns() + int(seconds * 1e9)
+    _replace_switch_interval(_USUAL_SWITCH_S, _SHORT_SWITCH_S)
+    # The application may have patched `time.sleep`.
+    _never_set.wait(seconds)
+    _restore_switch_interval()
+    return due_ns
+
+
+def _restore_switch_interval() -> None:
+    _replace_switch_interval(_SHORT_SWITCH_S, _USUAL_SWITCH_S)
+
+
+def _replace_switch_interval(old_s: float, new_s: float) -> None:
+    # The interpreter rounds down to microseconds.
+    if abs(sys.getswitchinterval() - old_s) < 2e-6:
+        sys.setswitchinterval(new_s)
 
 
 def _is_requested_before(due_ns: int) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import sys
+from functools import partial
 
 import pytest
 
@@ -156,9 +157,14 @@ def test_sample_of_another_call_or_a_partly_written_one_is_not_shown(slot):
     assert slot.sample(1) is None
 
 
-def test_sampling_leaves_the_switch_interval_alone(slot, monkeypatch):
-    """A shorter one would slow down threads that compute, and make the sampler spin during a long C call."""
-    intervals = []
+@pytest.mark.parametrize(("own_s", "brief_s"), [(0.005, 0.0002), (0.02, 0.02)])
+def test_switch_interval_is_short_only_just_before_a_sample(slot, monkeypatch, request, own_s, brief_s):
+    """Keeping it short would slow down threads that compute, and make the sampler spin during a long C call."""
+    request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
+    sys.setswitchinterval(own_s)
+    intervals, brief = [], []
+    monkeypatch.setattr(sampler._never_set, "wait", lambda _: brief.append(sys.getswitchinterval()))
+    monkeypatch.setattr(sampler, "monotonic_ns", lambda: 10**12)
 
     def wait(due_ns):
         intervals.append(sys.getswitchinterval())
@@ -168,4 +174,5 @@ def test_sampling_leaves_the_switch_interval_alone(slot, monkeypatch):
     monkeypatch.setattr(sampler, "_is_requested_before", wait)
     with pytest.raises(TimeoutError):
         Sampler(slot, lambda _: [Sighting(slot, 1, 0, "images", [call("resize")])])._run()
-    assert intervals == [sys.getswitchinterval()] * 3
+    assert intervals == pytest.approx([own_s] * 3)
+    assert brief == pytest.approx([brief_s], abs=2e-6)
