@@ -47,7 +47,7 @@ CLAIMS = {
         ],
         "While Redis is down, new jobs wait in a local spool": [OUTAGE],
         "An annotated `Decimal`, dataclass or pydantic model arrives as its type": [TYPES],
-        "a job whose handler's parameters have moved waits instead of running wrongly": [
+        "A job whose handler's parameters have moved waits instead of running wrongly": [
             FIRST + "test_job_that_no_longer_fits_waits_for_code_that_does"
         ],
         "A job waits for its Django transaction": [DJANGO],
@@ -57,7 +57,7 @@ CLAIMS = {
             FIRST + "test_pool_refuses_a_sqlite_connection_in_wal_mode",
             "integrations/test_forking.py::test_no_two_processes_share_a_database_connection",
         ],
-        "a Redis that evicts jobs is refused": [
+        "A Redis that evicts jobs is refused": [
             "stores/redis/test_eviction.py::test_producer_refuses_an_evicting_server_until_it_is_corrected",
             "stores/redis/test_eviction.py::test_pool_refuses_an_evicting_server_but_a_burst_drains_it",
         ],
@@ -82,7 +82,7 @@ CLAIMS = {
 }
 
 #: The beginnings of the sentences in those parts of the README that promise nothing.
-NOT_CLAIMS = ("It is in beta", "See all guarantees", "batchq also does what")
+NOT_CLAIMS = ("It is in beta", "See all guarantees")
 
 
 def prose(markdown):

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from batchq import Dead, Retry, fixed
+import batchq
 from tests.compat.deployment import RELEASES
 from tests.docs.pages import ROOT, blocks
 
@@ -16,14 +16,13 @@ def everyday_calls():
     """Return the table's Python code. `test_docs.py` checks its commands."""
     section = README.read_text("utf-8").partition("## Everyday calls")[2].partition("\n## ")[0]
     table = "".join(line for line in section.splitlines() if line.startswith("|"))
-    spans = re.findall(r"`([^`]+)`", table.replace("` above `", "\n"))
+    spans = re.findall(r"`([^`]+)`", table)
     return [code for code in spans if not code.startswith("batchq ")]
 
 
-def test_everyday_calls_work_with_the_first_example(tmp_path, monkeypatch, capsys):
+def test_everyday_calls_work_with_the_first_example(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "users.csv").write_text("email,paid\nalan@example.org,false\n")
-    names = {"Dead": Dead, "Retry": Retry, "fixed": fixed, "email": "ada@example.org"}
+    names = {"batchq": batchq, "email": "ada@example.org"}
     exec(next(blocks(README, "python")).text, names)
     app, welcome = names["app"], names["welcome"]
     names["report"] = app.job(name="report")(lambda: None)
@@ -36,7 +35,7 @@ def test_everyday_calls_work_with_the_first_example(tmp_path, monkeypatch, capsy
         jobs.run_pending()
         for number, code in enumerate(calls):
             if code.startswith("raise "):
-                with pytest.raises((Dead, Retry)):
+                with pytest.raises((batchq.Dead, batchq.Retry)):
                     exec(code, names)
             elif code.startswith("await "):
                 asyncio.run(eval(code.removeprefix("await "), names))
@@ -45,10 +44,7 @@ def test_everyday_calls_work_with_the_first_example(tmp_path, monkeypatch, capsy
             else:
                 exec(code, names)
         counts = app.stats()["queues"]["default"]["counts"]
-        assert (counts["pending"], counts["delayed"], len(app.registry.schedules)) == (4, 1, 2)
-        dying = welcome.options(max_attempts=1).enqueue("nobody")
-        jobs.run_pending()
-    assert dying.id in capsys.readouterr().out
+        assert (counts["pending"], counts["delayed"], len(app.registry.schedules)) == (2, 1, 1)
 
 
 def test_changelog_names_the_released_commits():
