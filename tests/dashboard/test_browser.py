@@ -18,6 +18,7 @@ from starlette.routing import Mount
 from batchq import App, Dead
 from batchq.dashboard import Dashboard, local_only
 from batchq.worker.runner import Runner
+from tests.features.imports.feed.prices import Prices
 from tests.support.browser import browser, page
 from tests.support.dashboard import HTML
 from tests.support.dependencies import require
@@ -374,6 +375,20 @@ def test_hints_of_the_limit_form_fit_on_a_phone(app, page):
         page.goto(f"{page.url}limits")
         fields = page.locator(".fields input:not([type=number])").all()
         assert [field.evaluate(is_cut) for field in fields] == [False] * 4
+
+
+def test_every_button_of_a_refused_feed_is_in_view(page, tmp_path):
+    prices = Prices(App(), tmp_path)
+    prices.app.feed("prices", prices.save, key="sku", on_removed="remove", files=tmp_path / "*.csv")
+    with prices.app.testing() as jobs, mounted(prices.app, page):
+        for rows in ("a,1", "A,10"):
+            prices.write(rows)
+            jobs.run_for("6m")
+        page.goto(f"{page.url}feeds")
+        assert page.locator("tbody button").count() == 3
+        for width in (768, 1024, 1280):
+            page.set_viewport_size({"width": width, "height": 768})
+            assert page.evaluate("document.querySelector('table').getBoundingClientRect().right") <= width
 
 
 def test_refresh_moves_no_button_from_under_the_pointer(app, page):
