@@ -51,6 +51,24 @@ def test_respelled_key_needs_a_choice(prices, old_keys, calls):
     assert prices.night("A,1|b,1") == calls
 
 
+def test_python_caller_is_told_how_to_accept_but_the_uploader_is_not(prices):
+    prices.night("a,1|b,1")
+    with pytest.raises(ImportRefused) as refused:
+        prices.send("A,1|b,1")
+    assert str(refused.value).endswith("from 'a' to 'A'. Nothing was enqueued.")
+    assert refused.value.__notes__[0].endswith("(In Python: app.accept_feed(), old_keys=)")
+    with pytest.raises(ConfigError, match='old_keys="keep"'):
+        prices.app.accept_feed("prices")
+
+
+@pytest.mark.parametrize(("name", "sign"), [("p.csv", "modification times"), ("p-2026-01-01.csv", "dates in their")])
+def test_refusal_says_what_makes_a_file_older(prices, name, sign):
+    prices.night(prices.write("a,1", "p-2026-01-02.csv"))
+    os.utime(path := prices.write("a,2", name), (time.time() - 3600,) * 2)
+    with pytest.raises(ImportRefused, match=sign):
+        prices.send(path)
+
+
 def test_refusal_does_not_quote_a_secret_key(prices):
     @prices.app.job(name="grant")
     def grant(token: str): ...

@@ -34,7 +34,7 @@ def test_file_may_lack_only_some_records(prices, before, after, max_removed, is_
 
 def test_file_that_ends_within_a_row_is_refused_until_confirmed(prices):
     prices.night("a,1|b,25|c,1")
-    with pytest.raises(ImportRefused, match="cut off"):
+    with pytest.raises(ImportRefused, match=r"lacks 1 record and, .* cut off"):
         prices.send(prices.write("a,1|b,2", end=""))
     assert prices.night(prices.write("a,1|b,2", end=""), restart=True) == ["-c", "a", "b"]
     assert prices.night(prices.write("a,1", end="")) == ["-b"]
