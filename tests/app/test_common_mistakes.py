@@ -77,16 +77,17 @@ def test_runs_and_imports_have_async_forms(app, tmp_path):
 
 def test_every_method_that_uses_the_store_has_an_async_form():
     from batchq.features.batches.api import Batch
+    from batchq.features.imports.feed.declared import Feed
     from batchq.features.workflows.api import Workflow
     from batchq.features.workflows.builder import Step
 
     local = {
         *("add", "add_middleware", "after", "allow_failure", "batch", "call", "close", "configure"),
-        *("current_workflow", "immediately", "job"),
+        *("current_workflow", "feed", "immediately", "job"),
         *("limit_queue", "never_create_spool", "on_dead", "on_worker_start", "on_worker_stop", "pool"),
         *("pack_result", "schedule", "testing", "workflow"),
     }
-    for kind in (App, JobRef, Batch, Workflow, Step, Import):
+    for kind in (App, JobRef, Batch, Workflow, Step, Import, Feed):
         methods = {name for name, _ in inspect.getmembers(kind, inspect.isfunction) if name[0] != "_"}
         twins = {name: "await_finished" if name == "wait" else f"a{name}" for name in methods}
         blocking = methods - local - set(twins.values())
