@@ -46,8 +46,10 @@ def test_a_pool_starts_and_the_integration_names_the_version_that_it_needs(tmp_p
 
 
 @pytest.mark.process
-def test_a_pool_refuses_a_version_whose_connections_it_cannot_close(tmp_path):
+@pytest.mark.parametrize("options", [[], pytest.param(["--no-preload"], marks=pytest.mark.slow)])
+def test_a_pool_refuses_a_version_whose_connections_it_cannot_close(tmp_path, options):
     require("sqlalchemy")
     site = Program(tmp_path, {"tasks.py": AS_VERSION_1.replace("1.4.54", "1.3.24") + TASKS})
-    done = site.run("-m", "batchq", "start", "--burst", "tasks", code=3)
-    assert "does not support SQLAlchemy 1.3.24" in done.stderr
+    done = site.run("-m", "batchq", "start", "--burst", "tasks", *options, code=2)
+    [message] = done.stderr.splitlines()
+    assert "does not support SQLAlchemy 1.3.24" in message
