@@ -18,6 +18,7 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
+from batchq.core.util import switch_interval
 from batchq.core.util.clock import monotonic_ns
 from batchq.core.util.forks import Stage, on_fork
 from batchq.system.scoreboard import Sample, ScoreboardEntry, Slot
@@ -33,9 +34,8 @@ PAUSE_S, MAX_CPU_SHARE = 0.1, 0.005
 MAX_CALLS, MAX_SHARES, MAX_LINES = 5, 4, 3
 #: The time of further functions counts only towards an attempt's total.
 MAX_FUNCTIONS = 200
-#: Python's switch interval, and the one during the brief sleep. An application that sets its own keeps it.
-_USUAL_SWITCH_S, _SHORT_SWITCH_S = 0.005, 0.0002
-_MAX_BRIEF_S = 2 * _USUAL_SWITCH_S
+#: The longest brief sleep, which is twice Python's switch interval.
+_MAX_BRIEF_S = 0.01
 
 _requests: SimpleQueue[None] = SimpleQueue()
 _never_set = threading.Event()
@@ -97,7 +97,7 @@ class Sampler:
 
     def start(self) -> None:
         """Call this with signals blocked."""
-        on_fork(Stage.WORKER, in_child=_restore_switch_interval)
+        on_fork(Stage.WORKER, in_child=switch_interval.end_sample)
         threading.Thread(target=self._run, name="batchq-sampler", daemon=True).start()
 
     def _run(self) -> None:
@@ -146,21 +146,11 @@ class Sampler:
 def _interrupt_after(seconds: float) -> int:
     """Sleep, and then take the GIL without waiting for a job's next I/O. Return when the sleep should have ended."""
     due_ns = monotonic_ns() + int(seconds * 1e9)
-    _replace_switch_interval(_USUAL_SWITCH_S, _SHORT_SWITCH_S)
+    switch_interval.begin_sample()
     # The application may have patched `time.sleep`.
     _never_set.wait(seconds)
-    _restore_switch_interval()
+    switch_interval.end_sample()
     return due_ns
-
-
-def _restore_switch_interval() -> None:
-    _replace_switch_interval(_SHORT_SWITCH_S, _USUAL_SWITCH_S)
-
-
-def _replace_switch_interval(old_s: float, new_s: float) -> None:
-    # The interpreter rounds down to microseconds.
-    if abs(sys.getswitchinterval() - old_s) < 2e-6:
-        sys.setswitchinterval(new_s)
 
 
 def _is_requested_before(due_ns: int) -> bool:

@@ -5,7 +5,8 @@ import sys
 import pytest
 
 from batchq.core.formats.states import State
-from batchq.spool.disk import fs, switch_interval
+from batchq.core.util import switch_interval
+from batchq.spool.disk import fs
 from batchq.spool.disk.writelock import WriteLock
 from tests.support.pools import on_spool
 from tests.support.snippets import override, time_limits_after

@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from batchq.core.util import switch_interval
 from batchq.core.util.clock import monotonic_ns
 from batchq.job import Claim
 from batchq.master import places
@@ -157,7 +158,7 @@ def test_sample_of_another_call_or_a_partly_written_one_is_not_shown(slot):
     assert slot.sample(1) is None
 
 
-@pytest.mark.parametrize(("own_s", "brief_s"), [(0.005, 0.0002), (0.02, 0.02)])
+@pytest.mark.parametrize(("own_s", "brief_s"), [(0.005, 0.000256), (0.02, 0.02), (0.0002, 0.0002)])
 def test_switch_interval_is_short_only_just_before_a_sample(slot, monkeypatch, request, own_s, brief_s):
     """Keeping it short would slow down threads that compute, and make the sampler spin during a long C call."""
     request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
@@ -176,3 +177,15 @@ def test_switch_interval_is_short_only_just_before_a_sample(slot, monkeypatch, r
         Sampler(slot, lambda _: [Sighting(slot, 1, 0, "images", [call("resize")])])._run()
     assert intervals == pytest.approx([own_s] * 3)
     assert brief == pytest.approx([brief_s], abs=2e-6)
+
+
+def test_write_to_a_spool_that_begins_before_a_sample_keeps_its_short_interval(monkeypatch, request):
+    """Otherwise a thread that computes would delay the write, and all writers that wait for its lock."""
+    request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
+    sys.setswitchinterval(0.005)
+    monkeypatch.setattr(switch_interval, "_may_change", True)
+    monkeypatch.setattr(sampler._never_set, "wait", lambda _: switch_interval.shorten())
+    sampler._interrupt_after(0)
+    assert sys.getswitchinterval() < 0.001
+    switch_interval.restore()
+    assert sys.getswitchinterval() == 0.005
