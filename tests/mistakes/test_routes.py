@@ -31,8 +31,7 @@ ROUTES = {
     **dict.fromkeys(("workflow", "invoke", "map", "stored_schedule", "run_schedule"), NOT_UNIQUE),
     **{name: {} for name in ("json_values", "csv", "handler_types", "ndjson", "xlsx")},
     "unvalidated_json": TYPES,
-    **dict.fromkeys(("command", "validated_command", "form"), NO_CALLER),
-    "envelope": TYPES | NO_CALLER,
+    **dict.fromkeys(("command", "validated_command", "form", "envelope"), NO_CALLER),
     **dict.fromkeys(("no_code", "no_code_spooled", "inbox"), NO_CALLER | NO_CODE),
     **dict.fromkeys(("requeue", "requeue_edited", "requeue_as_keywords", "run_again"), NO_DEADLINE),
     "static_schedule": NOT_UNIQUE | NO_CALLER,
@@ -137,7 +136,7 @@ def send_files(app, command):
     ]:
         assert "receives" not in command("import", *flags, "--job", name, "--metadata", '{"tenant": "acme"}').err
     envelope = json.dumps({"job": "envelope", "kwargs": JSON})
-    assert "envelope receives" in command("import", "-", "--envelope", stdin=envelope).err
+    assert "receives" not in command("import", "-", "--envelope", stdin=envelope).err
     assert app.import_file("rows.ndjson", "import_file").warnings == []
 
 
