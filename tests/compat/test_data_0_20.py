@@ -11,12 +11,12 @@ REPEAT = """
 from tasks_0_20 import Search, sync
 print(sync.enqueue(user_id=7, full=False).created, sync.enqueue(8, Search("tea", {"green"}), True).created)
 """
-#: The first commit has the key file's new table and index.
+#: By then, the key file's open transaction has added the new table and index.
 KILLED_IMPORT = """
 import os
 from batchq.cli import main
 from batchq.features.imports.feed.key_file import KeyFile
-KeyFile.commit = lambda keys: os._exit(9)
+KeyFile.compare = lambda keys, **_: os._exit(9)
 main()
 """
 
