@@ -153,7 +153,7 @@ class MemoryStore(SqlStore):
 
 @cache
 def _empty_database() -> sqlite3.Connection:
-    """Each test has a store, and copying the tables halves the time of a short test."""
+    # Each test has a store, and copying the tables halves the time of a short test.
     db = connect_in_memory()
     # Python warns of a connection that is never closed. A later exit handler gets a new one.
     atexit.register(db.close)

@@ -65,7 +65,7 @@ class FoundEndpoint:
 
 @lru_cache(maxsize=1024)
 def _as_secrets(*values: str) -> Secrets:
-    """A receiver may repeat a value, or any part of one, as it was sent or decoded."""
+    # A receiver may repeat a value, or any part of one, as it was sent or decoded.
     whole = {form for value in values for form in (value, unquote(value), unquote_plus(value))}
     parts = whole.union(*map(_SEPARATORS.split, whole))
     hidden = {spelling: MASK for part in parts if len(part) >= MIN_SECRET for spelling in spellings(part)}
@@ -73,7 +73,7 @@ def _as_secrets(*values: str) -> Secrets:
 
 
 def _without_query(url: str) -> str:
-    """The query does not identify an endpoint, because it may be signed for each attempt."""
+    # The query does not identify an endpoint, because it may be signed for each attempt.
     return url.partition("?")[0]
 
 

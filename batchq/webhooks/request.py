@@ -41,7 +41,7 @@ def encode(body: Any, *, is_base64: bool) -> tuple[bytes, str]:
 
 
 def list_of_secrets(secrets: Any) -> list[str]:
-    """The application may also give None, one secret or an iterator."""
+    # The application may also give None, one secret or an iterator.
     is_one = isinstance(plain_value(secrets), str) or not isinstance(secrets, Iterable | bool | None)
     return [secrets] if is_one else list(secrets or ())
 

@@ -51,7 +51,7 @@ def label(function: str, path: str, lines: str) -> str:
 
 
 def _valid(text: str) -> str:
-    """A file's name can have bytes that are not UTF-8."""
+    # A file's name can have bytes that are not UTF-8.
     return text.encode(errors="replace").decode()
 
 

@@ -119,7 +119,7 @@ class Sampler:
             self._slot.expect_sample(0)
 
     def _next_pause_s(self, mean_s: float) -> float:
-        """The part of a pause that saves CPU time varies less, so that no place gets very old."""
+        # The part of a pause that saves CPU time varies less, so that no place gets very old.
         if not self._profiles:
             return LONG_S / 2
         return PAUSE_S * self._random.expovariate() + (mean_s - PAUSE_S) * self._random.uniform(0.5, 1.5)
