@@ -25,7 +25,7 @@ def pack_notes(notes: Sequence[str]) -> bytes:
 
 
 def unpack_notes(whitespace: bytes) -> list[str]:
-    """Raises ValueError if the notes are damaged."""
+    """Return the notes that `pack_notes` has written. Raises ValueError if they are damaged."""
     if not whitespace:
         return []
     try:
