@@ -14,8 +14,6 @@ orders.csv.rejects.ndjson with their number and the reason (exit code 1). Rows t
 Jobs are stored in var/bulk_import beside this file, unless BATCHQ_URL names a Redis server.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import random

@@ -8,8 +8,6 @@
 With FastAPI, declare the endpoint with `@web.post("/mail", status_code=202)`.
 """
 
-from __future__ import annotations
-
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse

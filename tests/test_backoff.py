@@ -1,7 +1,5 @@
 """Backoff policies: retry delays, caps and jitter."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -1,7 +1,5 @@
 """Conversion of durations to milliseconds, including those of Retry and Snooze."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Log events in text and JSON format, and their integration with the application's logging."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

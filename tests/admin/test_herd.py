@@ -1,7 +1,5 @@
 """Retry curves, and the simulation of many jobs that retry together."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.admin.herd import curve, herd, histogram, peak, plain

@@ -1,7 +1,5 @@
 """An app on a recording memory store with a manual clock."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A recording store, handler source code and helpers for the tests of App."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

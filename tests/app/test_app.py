@@ -1,7 +1,5 @@
 """The life cycle of App: its store, settings, hooks, forks and imports."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

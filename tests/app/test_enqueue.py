@@ -1,7 +1,5 @@
 """Enqueueing one job: arguments, options, delays and validation."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import tracemalloc
@@ -282,10 +280,9 @@ def test_dict_that_would_arrive_changed_is_refused_with_advice_that_works():
     @app.job
     def untyped(row: dict): ...
 
-    def typed(row):
+    def typed(row: Row):
         seen.append(row)
 
-    typed.__annotations__ = {"row": Row}
     with app.testing(inline=True):
         with pytest.raises(TypeError, match="use a TypedDict that lists every key"):
             untyped.enqueue(row)

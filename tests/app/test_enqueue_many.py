@@ -1,7 +1,5 @@
 """Bulk enqueueing with enqueue_many()."""
 
-from __future__ import annotations
-
 import math
 import tracemalloc
 from collections.abc import Iterator, Sequence

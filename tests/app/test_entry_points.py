@@ -1,7 +1,5 @@
 """Delays, values, queue names and sizes are validated alike by the API and the commands."""
 
-from __future__ import annotations
-
 import datetime as dt
 import decimal
 import enum

@@ -1,7 +1,5 @@
 """Job ids chosen by the caller: validation, deduplication and reuse."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

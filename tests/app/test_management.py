@@ -1,7 +1,5 @@
 """Inspecting and managing jobs through App: stats, listing, cancel, requeue and purge."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

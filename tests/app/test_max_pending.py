@@ -1,7 +1,5 @@
 """Enqueueing on a queue that has reached `max_pending`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reading and waiting for job results."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

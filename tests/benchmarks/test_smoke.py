@@ -1,7 +1,5 @@
 """Smoke runs of the benchmarks."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The random number generator of the chaos tests."""
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -1,7 +1,5 @@
 """Checks that the kills explain the runs that the handlers logged, without relying on batchq."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

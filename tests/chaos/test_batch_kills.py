@@ -1,7 +1,5 @@
 """Batch counts and callbacks while workers are killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

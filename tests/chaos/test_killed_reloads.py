@@ -1,7 +1,5 @@
 """Recovery after a master is killed during a reload."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

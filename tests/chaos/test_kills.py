@@ -1,7 +1,5 @@
 """Workers that are killed at random under load."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

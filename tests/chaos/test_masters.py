@@ -1,7 +1,5 @@
 """Two pools on one store whose masters and workers are killed, stopped and continued at random."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """A spool that is shared by masters, workers, producers and commands while they are killed at random."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

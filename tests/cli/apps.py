@@ -1,7 +1,5 @@
 """The source code of the apps that several command tests load."""
 
-from __future__ import annotations
-
 APP = """
 from batchq import App, exponential
 app = App()

@@ -1,7 +1,5 @@
 """The table, histograms and images of `batchq backoff`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`batchq batches`, `batchq batch` and the --batch filter."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.batch import NewBatch

@@ -1,7 +1,5 @@
 """`batchq check`, and how commands find and load the app."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

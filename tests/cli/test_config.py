@@ -1,7 +1,5 @@
 """The output of `batchq config`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.commands import Run

@@ -1,7 +1,5 @@
 """`batchq demo` end to end, with real workers on both stores."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

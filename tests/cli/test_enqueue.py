@@ -1,7 +1,5 @@
 """The arguments, options and errors of `batchq enqueue`."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The operator questions in `batchq --help`, and the commands that it suggests for them."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

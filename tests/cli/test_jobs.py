@@ -1,7 +1,5 @@
 """Listing, filtering and searching with `batchq jobs`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

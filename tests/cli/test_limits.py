@@ -1,7 +1,5 @@
 """`batchq limits`."""
 
-from __future__ import annotations
-
 from batchq import App
 from batchq.client.overrides import declared_limiters
 from batchq.core.settings.config import Settings

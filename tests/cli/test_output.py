@@ -1,7 +1,5 @@
 """Command output on terminals and in pipes: tables, colours, encodings and write errors."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

@@ -1,7 +1,5 @@
 """The store's password stays out of output, logs and stored data."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The data that remains in the store after the retention options of `batchq start` expire."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.apps import POOL_APP

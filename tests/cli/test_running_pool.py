@@ -1,7 +1,5 @@
 """Commands that run concurrently with a pool or with each other."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

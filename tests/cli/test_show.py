@@ -1,7 +1,5 @@
 """The job details that `batchq show` prints."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

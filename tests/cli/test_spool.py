@@ -1,7 +1,5 @@
 """The `batchq spool` commands that inspect, repair and move a spool."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The options, settings and startup message of `batchq start`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`batchq status` and `batchq workers`."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

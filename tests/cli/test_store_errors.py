@@ -1,7 +1,5 @@
 """Commands whose store is unavailable or has an invalid URL."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

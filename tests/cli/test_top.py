@@ -1,7 +1,5 @@
 """`batchq top` on a real terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import takewhile

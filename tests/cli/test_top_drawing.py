@@ -1,7 +1,5 @@
 """The drawing, polling and key handling of `batchq top`, without a terminal."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

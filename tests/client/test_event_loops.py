@@ -1,7 +1,5 @@
 """Enqueueing from asyncio event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Pipelining in enqueue_many, which builds the next chunk while Redis stores the previous one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers that admit jobs through limiters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from batchq.core.formats.states import ResultCode, State

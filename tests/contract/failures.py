@@ -1,7 +1,5 @@
 """Helpers that fail a job with a traceback, and read the stored errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode

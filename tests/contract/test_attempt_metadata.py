@@ -1,7 +1,5 @@
 """Errors and counters of attempts, which read back unchanged however compactly a store keeps them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha1
 

@@ -1,7 +1,5 @@
 """The counts of a batch, and the callbacks that are enqueued when it ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.batch import NewBatch

@@ -1,7 +1,5 @@
 """Cancelling waiting jobs, and requesting the cancellation of active ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

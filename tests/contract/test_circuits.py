@@ -1,7 +1,5 @@
 """Circuit breakers, opened and closed by job outcomes or by an operator."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.record import with_policy

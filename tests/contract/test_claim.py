@@ -1,7 +1,5 @@
 """Claiming pending jobs, and the fencing token of each claim."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

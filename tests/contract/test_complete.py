@@ -1,7 +1,5 @@
 """Completing jobs and keeping their results."""
 
-from __future__ import annotations
-
 from batchq.core.formats.states import ResultCode, State
 from batchq.core.storage.store import Store
 from batchq.job import Completed, Released

@@ -1,7 +1,5 @@
 """Jobs that fail permanently and become dead without a retry."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

@@ -1,7 +1,5 @@
 """Enqueuing pending and delayed jobs."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 

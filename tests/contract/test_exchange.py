@@ -1,7 +1,5 @@
 """Acknowledging outcomes and claiming the next jobs in one round trip."""
 
-from __future__ import annotations
-
 from batchq.core.formats.states import ResultCode, State
 from batchq.core.storage.store import Store
 from batchq.job import Buried, Claims, Completed, Exchange, Outcome, Released, Snoozed

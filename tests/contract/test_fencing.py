@@ -1,7 +1,5 @@
 """Acknowledgements that are stale, repeated or resent after a lost reply."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

@@ -1,7 +1,5 @@
 """Idempotency keys, which make it safe to resend an enqueue."""
 
-from __future__ import annotations
-
 from batchq.core.formats.states import ResultCode, State
 from batchq.core.storage.store import RetentionPeriods, Store
 from batchq.job import Completed, IdempotencyKey

@@ -1,7 +1,5 @@
 """How long generated and custom job ids stay taken."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

@@ -1,7 +1,5 @@
 """Reading jobs by id and listing them page by page."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import COUNTED, ResultCode, State

@@ -1,7 +1,5 @@
 """Registering workers and renewing their leases."""
 
-from __future__ import annotations
-
 from batchq.core.formats.states import ResultCode
 from batchq.core.storage.store import Store
 from batchq.job import Completed, Renewal

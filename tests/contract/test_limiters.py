@@ -1,7 +1,5 @@
 """Admission of claimed jobs through concurrency and rate limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

@@ -1,7 +1,5 @@
 """The status that each master publishes."""
 
-from __future__ import annotations
-
 from batchq.core.storage.store import Store
 from tests.support.stores import Backend
 from tests.support.waiting import until

@@ -1,7 +1,5 @@
 """The `max_pending` limit of a queue."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Notifications that wake idle workers and masters without polling."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Pausing and resuming a queue."""
 
-from __future__ import annotations
-
 from batchq.core.formats.states import ResultCode, State
 from batchq.core.storage.store import Store
 from batchq.job import Completed

@@ -1,7 +1,5 @@
 """Promoting delayed jobs to pending when they are due."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import State

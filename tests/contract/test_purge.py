@@ -1,7 +1,5 @@
 """Deleting jobs by state and id."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

@@ -1,7 +1,5 @@
 """Releasing claimed jobs to the front of the queue without using an attempt."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

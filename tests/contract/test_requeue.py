@@ -1,7 +1,5 @@
 """Requeuing dead and completed jobs, optionally with new arguments."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

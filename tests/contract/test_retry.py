@@ -1,7 +1,5 @@
 """Retrying failed jobs until they run out of attempts."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

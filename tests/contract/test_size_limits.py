@@ -1,7 +1,5 @@
 """Requests too large for one store call, which are split or refused before anything is written."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

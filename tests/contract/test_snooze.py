@@ -1,7 +1,5 @@
 """Snoozing jobs, which delays them without using an attempt."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

@@ -1,7 +1,5 @@
 """The list of queues, and each queue's counts and ages."""
 
-from __future__ import annotations
-
 from batchq.core.formats.states import COUNTED, TOTALS, ResultCode, State
 from batchq.core.storage.store import Store
 from batchq.job import Completed, Released

@@ -1,7 +1,5 @@
 """A store's clock, description, traits and fork hook."""
 
-from __future__ import annotations
-
 from batchq.core.formats.states import ResultCode, State
 from batchq.core.storage.store import Store
 from batchq.job import Completed

@@ -1,7 +1,5 @@
 """A queue's totals, which account for every job, also under concurrent use."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tracebacks of failed attempts, which Redis shares between jobs and deletes when they are unused."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 

@@ -1,7 +1,5 @@
 """Recovering a lost worker's jobs: `seal` revokes its lease, and `reap` deletes the lease afterwards."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import ResultCode, State

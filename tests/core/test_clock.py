@@ -1,7 +1,5 @@
 """Due times and the manual clock."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Loading settings: precedence, validation and masking of passwords."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import pwd

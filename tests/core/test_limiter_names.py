@@ -1,7 +1,5 @@
 """Conversion of limiter keys to distinct names that every store accepts."""
 
-from __future__ import annotations
-
 from batchq.core.storage.gates import MAX_NAME, limiter_name
 
 

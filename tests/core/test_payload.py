@@ -1,7 +1,5 @@
 """JSON payloads arrive unchanged, or are refused with the path of the invalid value."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import json

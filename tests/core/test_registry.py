@@ -1,7 +1,5 @@
 """Handler registration with `@app.job`, and lookups in the registry."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The invariant between a queue's totals and its job counts."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import COUNTED, TOTALS, unaccounted

@@ -1,7 +1,5 @@
 """Settings that are explicitly set to zero."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.settings.config import load

@@ -1,7 +1,5 @@
 """Fixtures for the dashboard tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.context import transcript_of

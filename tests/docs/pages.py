@@ -1,7 +1,5 @@
 """Finds the fenced code blocks in the documentation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The files in `deploy/` match the program's signals, timeouts, exit codes and commands."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The documentation's code blocks run, and its reference pages match the code."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import io

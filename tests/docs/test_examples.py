@@ -1,7 +1,5 @@
 """The commands in the docstrings of the examples run as written."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

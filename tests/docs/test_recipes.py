@@ -1,7 +1,5 @@
 """Each recipe runs on its own in an empty folder, and has the outcome that its page describes."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

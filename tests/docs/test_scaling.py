@@ -1,7 +1,5 @@
 """The page on scaling runs against a Redis Cluster."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 from tests.docs.pages import DOCS, blocks

@@ -1,7 +1,5 @@
 """The ingress web application: accepted and refused requests, and source settings."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

@@ -1,7 +1,5 @@
 """OpenTelemetry spans and context propagation from the enqueue to the handler."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

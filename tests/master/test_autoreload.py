@@ -1,7 +1,5 @@
 """Tests for `--autoreload`, which reloads the pool when a file of the app changes."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

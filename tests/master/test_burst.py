@@ -1,7 +1,5 @@
 """Tests for `--burst`, which exits when no jobs are left."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.core.formats.states import State

@@ -1,7 +1,5 @@
 """Tests for handlers that hold the global interpreter lock."""
 
-from __future__ import annotations
-
 import signal
 
 from tests.support.pools import on_spool

@@ -1,7 +1,5 @@
 """Tests for the master's control socket and the commands that use it."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests for a host that loses its connection to Redis for longer than its lease."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for pools and workers that hang until their leases expire."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

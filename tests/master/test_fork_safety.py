@@ -1,7 +1,5 @@
 """Tests for forking workers while the app's threads hold locks."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for a pool whose spool is on a full disk."""
 
-from __future__ import annotations
-
 from itertools import repeat
 from pathlib import Path
 

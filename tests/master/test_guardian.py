@@ -1,7 +1,5 @@
 """Tests for the guardian, which kills the handlers' subprocesses when the master is killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the subprocesses of a handler do not outlive its worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.pool_commands import call

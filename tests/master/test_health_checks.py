@@ -1,7 +1,5 @@
 """Tests for how `batchq doctor` and `batchq workers` report a stalled pool."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for retries of jobs that call slow or failing HTTP servers."""
 
-from __future__ import annotations
-
 import http.server
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests for how the next master recovers from the scoreboard of one that was killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

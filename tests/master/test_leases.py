@@ -1,7 +1,5 @@
 """Tests for leases and fencing: late outcomes, reused pids, and masters that take over from each other."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Tests for the modules that a master imports, which take memory in every worker."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests for the memory use and the app imports of a long-running pool."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for a pool's Prometheus metrics and health endpoints."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests for workers that run out of memory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for commands that run as PID 1 of a container."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

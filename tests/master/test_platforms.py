@@ -1,7 +1,5 @@
 """Tests for pools on macOS, without /proc, and with many open files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

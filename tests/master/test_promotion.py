@@ -1,7 +1,5 @@
 """Tests for the promotion of delayed jobs: order, timing, large backlogs and failures."""
 
-from __future__ import annotations
-
 import random
 import re
 import time

@@ -1,7 +1,5 @@
 """Tests for reloading a pool's code with SIGHUP."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Tests for graceful and immediate stops, also during an outage of the store."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Tests that the master receives each signal once and in order of arrival."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

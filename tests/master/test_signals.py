@@ -1,7 +1,5 @@
 """Tests for the signals that quiet, resume and inspect a pool, and for random sequences of signals."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

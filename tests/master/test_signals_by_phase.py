@@ -1,7 +1,5 @@
 """Tests for each signal and each kind of crash in each phase of a pool's life."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for starting a pool, its worker hooks, and failures during startup."""
 
-from __future__ import annotations
-
 import signal
 
 from tests.support.pools import on_spool

@@ -1,7 +1,5 @@
 """Tests that the master keeps its pool consistent through signals, broken apps and worker exits."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

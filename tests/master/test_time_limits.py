@@ -1,7 +1,5 @@
 """Tests for time limits and the cancellation of running jobs."""
 
-from __future__ import annotations
-
 import re
 import time
 

@@ -1,7 +1,5 @@
 """Tests for the recovery of a killed worker's running and prefetched jobs."""
 
-from __future__ import annotations
-
 import os
 import signal
 

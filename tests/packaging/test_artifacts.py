@@ -1,7 +1,5 @@
 """The contents of the sdist and the wheel, and their use outside the checkout."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

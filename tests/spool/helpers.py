@@ -1,7 +1,5 @@
 """Helpers that write and inspect inbox files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Inbox files are ingested exactly once, despite crashes, concurrency and full disks."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

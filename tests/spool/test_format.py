@@ -1,7 +1,5 @@
 """FORMAT.md describes the spool completely and correctly."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

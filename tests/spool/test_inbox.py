@@ -1,7 +1,5 @@
 """Writing inbox files, and accepting or rejecting their contents."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

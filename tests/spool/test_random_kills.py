@@ -1,7 +1,5 @@
 """Producers, workers and masters on one spool are killed at random."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

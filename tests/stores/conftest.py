@@ -1,7 +1,5 @@
 """Fixtures for tests of the Redis store and the fallback spool."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq.stores.redis.store import RedisStore

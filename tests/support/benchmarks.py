@@ -1,7 +1,5 @@
 """Runs a benchmark with --smoke, or imports it."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Queues on different nodes of a Cluster, and faults of one node."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import contextmanager

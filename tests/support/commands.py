@@ -1,7 +1,5 @@
 """Runs each batchq command in its own process, on a store that belongs to the test."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

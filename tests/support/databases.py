@@ -1,7 +1,5 @@
 """Fixtures that start database servers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.dependencies import require, unavailable

@@ -1,7 +1,5 @@
 """Fixtures for imports. Commands run in this process unless they need stdin, signals or an app."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Serves the ingress in the test's process."""
 
-from __future__ import annotations
-
 from starlette.testclient import TestClient
 
 from batchq import App

@@ -7,8 +7,6 @@ A line is `kind job attempt token pid monotonic_ns`. The kind is S when a handle
 processes of a host share the monotonic clock.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Restores the logging configuration that a test changes."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator

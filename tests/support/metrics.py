@@ -1,7 +1,5 @@
 """Reads a pool's Prometheus metrics."""
 
-from __future__ import annotations
-
 import re
 import urllib.error
 import urllib.request

@@ -1,7 +1,5 @@
 """Mounts small, full or image-backed file systems for a test, which needs root."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

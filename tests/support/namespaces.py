@@ -1,7 +1,5 @@
 """Runs a process as PID 1 of a new namespace."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

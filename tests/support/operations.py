@@ -1,7 +1,5 @@
 """Shorthands for store operations, which use only the store contract."""
 
-from __future__ import annotations
-
 import select
 import time
 from collections.abc import Callable, Iterator

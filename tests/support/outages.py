@@ -1,7 +1,5 @@
 """Pools on a dedicated server, which a test may kill, stop, fill and restart."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from functools import partial

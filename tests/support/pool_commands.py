@@ -1,7 +1,5 @@
 """Runs commands beside a pool, and inspects the pool's store."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """Fixtures that give each test its own folder and key prefix, on the spool and on every Redis flavour."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

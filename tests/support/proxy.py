@@ -4,8 +4,6 @@ It parses enough RESP2 to count requests and replies across all connections. Tes
 content, so nothing depends on timing. `Proxy.traffic` counts commands and round trips.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

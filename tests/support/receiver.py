@@ -1,7 +1,5 @@
 """A webhook receiver that runs in a thread, records requests and responds according to their path."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

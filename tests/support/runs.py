@@ -1,7 +1,5 @@
 """Stores recorded attempts directly."""
 
-from __future__ import annotations
-
 from batchq.features.history import handlers
 from batchq.system.meters import Meters
 from tests.support.operations import Q

@@ -1,7 +1,5 @@
 """Runs schedulers as masters do, and ends their jobs."""
 
-from __future__ import annotations
-
 from batchq import App
 from batchq.features.schedules.outcomes import record_attempt
 from batchq.features.schedules.queries import (

@@ -1,7 +1,5 @@
 """An app whose sequences meet crashes, retries and limits, and the check of their order."""
 
-from __future__ import annotations
-
 APP = """
 def run(sequence, number):
     note("S")

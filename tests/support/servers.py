@@ -5,8 +5,6 @@ both flavours run if redis-server is on PATH. Set BATCHQ__TEST_SERVERS (for exam
 Requesting a flavour that is not installed is an error.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """Helpers for spool tests: child processes that exit at a named point, and consistency checks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -3,8 +3,6 @@
 Handlers, start hooks and the app's import wait on FIFOs, and a proxy holds a worker's acknowledgement.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

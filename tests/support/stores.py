@@ -1,7 +1,5 @@
 """Fixtures that run a test on the memory store, the spool and every Redis flavour."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock

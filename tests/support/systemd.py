@@ -6,8 +6,6 @@ and no sysctl. The host's units are hidden, because they would empty /tmp and wr
 This needs Linux, root, an installed systemd and a cgroup2 hierarchy. Every process ends with PID 1.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Runs a command on a pseudo-terminal, reads its output and sends it keys."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Groups of real servers on loopback: a cluster, or a primary with replicas and sentinels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path

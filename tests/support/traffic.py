@@ -1,7 +1,5 @@
 """Counts the commands and round trips that pass through a `Proxy`."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict, deque
 from collections.abc import Container

@@ -1,7 +1,5 @@
 """Waits for conditions, with one deadline for all tests. It imports only the standard library."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

@@ -4,8 +4,6 @@ Start a process with `WallClock(folder).env()`, and call `move(seconds)` while i
 change. This uses a `sitecustomize` module, so it affects only Python processes.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writes xlsx and xls workbooks."""
 
-from __future__ import annotations
-
 import io
 
 import xlsxwriter

@@ -1,7 +1,5 @@
 """Tests for a container's memory, the kernel's count of out-of-memory kills and the OOM score adjustment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

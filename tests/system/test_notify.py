@@ -1,7 +1,5 @@
 """Tests for the notifications that a master sends to a service manager."""
 
-from __future__ import annotations
-
 import re
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Tests for the scoreboard under concurrent writes, interrupted writes and full disks."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Tests for pools with closed or unwritable standard streams, or with few file descriptors."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for the shipped unit file under a real systemd."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the process titles that `ps` shows if setproctitle is installed."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The test harness, which runs an app's jobs in memory on a manual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs delivery attempts against a receiver on loopback."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

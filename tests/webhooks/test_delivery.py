@@ -1,7 +1,5 @@
 """The webhook handler: its requests, its handling of responses, and the addresses that it refuses."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import json

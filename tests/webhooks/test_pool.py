@@ -1,7 +1,5 @@
 """Real pools deliver webhooks to ten hosts, of which one is down and one is slow."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Signing and verifying webhooks."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 

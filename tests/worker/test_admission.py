@@ -1,7 +1,5 @@
 """Admission of jobs that have a rate or a limit."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

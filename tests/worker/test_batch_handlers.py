@@ -1,7 +1,5 @@
 """The jobs that a batch handler receives, and the outcome of each."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

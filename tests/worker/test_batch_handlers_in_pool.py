@@ -1,7 +1,5 @@
 """Batch handlers in real workers: batch sizes, crashes, timeouts and shutdowns."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Blocking claims, which Redis runs as soon as a notification arrives."""
 
-from __future__ import annotations
-
 import select
 from collections.abc import Iterator
 

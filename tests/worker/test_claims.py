@@ -1,7 +1,5 @@
 """Claims: lost replies, missing job data, pauses, connection limits, and parents that wait for their children."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

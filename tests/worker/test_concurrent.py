@@ -1,7 +1,5 @@
 """Workers that run many jobs at once, in the event loop and on threads."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Workers call on_dead once for each dead job, and again only if the call was killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Handlers that crash, raise unusual exceptions, or return results that cannot be stored."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

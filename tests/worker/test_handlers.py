@@ -1,7 +1,5 @@
 """Handlers that fail, start child processes, or control their own job."""
 
-from __future__ import annotations
-
 import os
 import signal
 from itertools import pairwise

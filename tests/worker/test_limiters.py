@@ -1,7 +1,5 @@
 """Limits, rates and circuit breakers in real pools."""
 
-from __future__ import annotations
-
 import itertools
 
 from batchq.core.formats.states import State

@@ -1,7 +1,5 @@
 """Handlers that change the state of their process, share its connections, or cannot write output."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

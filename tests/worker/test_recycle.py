@@ -1,7 +1,5 @@
 """Replacing workers that reach their job limit or memory limit."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from batchq.core.formats.states import State

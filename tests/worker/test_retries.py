@@ -1,7 +1,5 @@
 """Retries: what counts as an attempt, the limits of backoff, and job options that are zero."""
 
-from __future__ import annotations
-
 import os
 import signal
 import statistics

@@ -1,7 +1,5 @@
 """Tracebacks of failed attempts, and the compact form in which Redis stores errors."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

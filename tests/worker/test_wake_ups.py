@@ -1,7 +1,5 @@
 """Idle workers wake up for every job, never early, and otherwise sleep."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The batch API, as producers and handlers use it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any

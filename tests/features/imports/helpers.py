@@ -1,7 +1,5 @@
 """An application module and an NDJSON writer for the import tests."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The app of the workflow tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from batchq import App, Dead, current_job, fixed

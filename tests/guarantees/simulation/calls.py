@@ -1,7 +1,5 @@
 """The application's handlers and calls, and what callers and handlers have observed of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """One run of the simulation: an application, the parts that act on it, and the trace of what happened."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

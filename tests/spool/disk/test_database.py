@@ -1,7 +1,5 @@
 """Transactions under a full disk, foreign locks, exceptions and crashes."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The spool under system faults: a full or read-only disk, no inodes or descriptors, and clock jumps."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

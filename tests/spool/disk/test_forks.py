@@ -1,7 +1,5 @@
 """The spool across forks, including raw forks that skip Python's fork hooks, as uWSGI's do."""
 
-from __future__ import annotations
-
 import os
 import textwrap
 import threading

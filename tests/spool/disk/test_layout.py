@@ -1,7 +1,5 @@
 """The spool directory: creation, permissions, symbolic links and supported file systems."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

@@ -1,7 +1,5 @@
 """Opening the database: identification and schema migrations."""
 
-from __future__ import annotations
-
 import sqlite3
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Durability in a power failure, simulated by copying the image of a mounted ext4 file system."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Permissions of a spool whose inbox is shared with a group."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """FIFO notifications that wake idle workers and masters."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -1,7 +1,5 @@
 """Flushes and checkpoints of the write-ahead log."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """The spool's write lock: timeouts, fairness, and reports of the process that holds it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

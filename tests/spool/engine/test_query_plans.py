@@ -1,7 +1,5 @@
 """The engine's SQL statements use indexes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

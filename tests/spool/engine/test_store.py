@@ -1,7 +1,5 @@
 """Job ids, fencing, due times and cleanup in the SQL engine."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A populated spool for the tests of the spool tools."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

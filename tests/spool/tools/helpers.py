@@ -1,7 +1,5 @@
 """Helpers that create, change and dump a spool's database."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checking and repairing a spool."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Dumping a spool and loading the dump."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Accepting rejected files, vacuuming and running SQL."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

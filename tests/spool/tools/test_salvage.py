@@ -1,7 +1,5 @@
 """Salvaging jobs from a damaged database."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

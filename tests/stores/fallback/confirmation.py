@@ -1,7 +1,5 @@
 """Helpers for tests in which Redis loses forwarded jobs before it syncs them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fixtures for tests of the fallback spool."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

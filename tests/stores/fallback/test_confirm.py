@@ -1,7 +1,5 @@
 """forward_confirm keeps forwarded files in the spool until Redis has persisted their jobs."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

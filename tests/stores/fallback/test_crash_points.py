@@ -1,7 +1,5 @@
 """Recovery from a crash at each point that FORMAT.md names for writing, ingesting and forwarding an inbox file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

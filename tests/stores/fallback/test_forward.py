@@ -1,7 +1,5 @@
 """Forwarding spooled jobs to Redis exactly once."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

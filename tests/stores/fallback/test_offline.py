@@ -1,7 +1,5 @@
 """Handlers with `offline=True` run from the fallback spool while Redis is unavailable."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

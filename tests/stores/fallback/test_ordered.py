@@ -1,7 +1,5 @@
 """With `ordered`, a new job never overtakes the jobs in the fallback spool."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Producers, pools and commands that share a fallback spool during Redis outages."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Producers spool their jobs while Redis is unavailable, and forward them when it is back."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Durability and privacy of spool files, checked with real processes and file systems."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The names of the Lua scripts, and direct reads of the keys that they write."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Leases, delayed jobs and job order when the store's clock jumps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

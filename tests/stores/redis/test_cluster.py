@@ -1,7 +1,5 @@
 """Stores, pools and features on Redis Cluster."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

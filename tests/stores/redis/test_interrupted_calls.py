@@ -1,7 +1,5 @@
 """An exception from a signal handler during a Redis call leaves no unread reply for the next call."""
 
-from __future__ import annotations
-
 import gc
 import os
 import queue

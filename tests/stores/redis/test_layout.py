@@ -1,7 +1,5 @@
 """The layout of queues in Redis, inspected with a plain client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Store operations take effect once when any reply is lost or any request arrives late."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 

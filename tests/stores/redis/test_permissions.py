@@ -1,7 +1,5 @@
 """Redis passwords and ACL permissions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A pool recovers when Redis restarts, is flushed, becomes a replica, is busy or hangs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Each script call does a bounded amount of work, because Redis serves no other client meanwhile."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

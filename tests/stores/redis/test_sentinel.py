@@ -1,7 +1,5 @@
 """Redis Sentinel failovers and URLs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Redis failures: restarts, eviction, flushed scripts, read-only replicas, hangs and clock jumps."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

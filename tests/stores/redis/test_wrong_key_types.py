@@ -1,7 +1,5 @@
 """A script that meets a key of the wrong type leaves the queue consistent, and can be repeated after the repair."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """URLs with the credentials of an ACL user."""
 
-from __future__ import annotations
-
 from tests.support.servers import Server
 
 

@@ -1,7 +1,5 @@
 """Importing envelopes, including those that `batchq export` writes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

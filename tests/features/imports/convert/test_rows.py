@@ -1,7 +1,5 @@
 """How rows become jobs, and how they are counted."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

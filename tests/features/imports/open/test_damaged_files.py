@@ -1,7 +1,5 @@
 """Importing compressed files that are damaged or misnamed, and empty files."""
 
-from __future__ import annotations
-
 import gzip
 import os
 from collections.abc import Callable

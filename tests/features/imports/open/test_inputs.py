@@ -1,7 +1,5 @@
 """Importing the sample files in `inputs/`, and empty files."""
 
-from __future__ import annotations
-
 import json
 import stat
 

@@ -1,7 +1,5 @@
 """Resuming an interrupted import enqueues each row exactly once."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import signal

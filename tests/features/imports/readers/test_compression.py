@@ -1,7 +1,5 @@
 """Reading gzip, bzip2, xz and zstd files."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

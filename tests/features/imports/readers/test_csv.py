@@ -1,7 +1,5 @@
 """Reading CSV and TSV: dialects, headers, types and malformed rows."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """A byte order mark decides a text's encoding, then the option. Any other text must be UTF-8."""
 
-from __future__ import annotations
-
 import gzip
 import json
 

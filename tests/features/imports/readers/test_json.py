@@ -1,7 +1,5 @@
 """Reading NDJSON and JSON arrays: exact values, line numbers and malformed records."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Reading from paths, pipes and devices, and from files that are large or change during the import."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

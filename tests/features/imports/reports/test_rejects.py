@@ -1,7 +1,5 @@
 """The file that receives the rejected rows of an import."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

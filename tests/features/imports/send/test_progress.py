@@ -1,7 +1,5 @@
 """Progress output during an import, and `--wait`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

@@ -1,7 +1,5 @@
 """Connection retries, timeouts, the circuit breaker and the classification of error replies."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time

@@ -1,7 +1,5 @@
 """Pools with half-open connections, an unresponsive server, or claims that reach Redis late."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Connecting to Redis: TLS, Unix sockets and name resolution."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Parsing and validation of Redis URLs."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import closing
 
