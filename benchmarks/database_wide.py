@@ -4,6 +4,7 @@ import csv
 import inspect
 import random
 import re
+from annotationlib import Format, get_annotations
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -51,7 +52,8 @@ def adapt(recipe: str, *, is_typed: bool) -> str:
     names = ", ".join(COLUMNS)
     edits = {r"(?<=COPY orders \()[^)]+": names}
     if is_typed:
-        parameters = ", ".join(f"{name}: {order.__annotations__[name]}" for name in COLUMNS)
+        annotations = get_annotations(order, format=Format.STRING)
+        parameters = ", ".join(f"{name}: {annotations[name]}" for name in COLUMNS)
         imports = "from datetime import date, datetime\nfrom decimal import Decimal\n"
         edits[r"def order\(.*\n.*\n.*"] = f"{imports}def order({parameters}) -> list:\n    return [{names}]"
         edits["signature=order"] = "signature=order, validate=True"
