@@ -93,7 +93,7 @@ class LookUps:
         self._days = FailingDays(app, handler)
 
     async def find(self, customer: AnyId, endpoint_id: AnyId) -> FoundEndpoint:
-        """Raises Dead if the endpoint is disabled or invalid. Any other exception is retried."""
+        """Look up an endpoint. Raises Dead if it is disabled or invalid. Any other exception is retried."""
         found = await self._call_look_up(customer, endpoint_id)
         if found is None:
             raise Dead(DISABLED)

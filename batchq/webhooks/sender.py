@@ -128,7 +128,7 @@ class Sender:
         return _Request(check_url(endpoint.url), content, headers, masked)
 
     async def _note_refusal(self, endpoint: FoundEndpoint, status: int) -> None:
-        """Raises Retry if only an earlier URL of the endpoint is gone."""
+        """Report an endpoint that is gone. Raises Retry if only an earlier URL of the endpoint is gone."""
         if status == HTTPStatus.GONE and status in self.dead_statuses:
             has_moved = await self.look_ups.note_gone(endpoint)
             if has_moved:

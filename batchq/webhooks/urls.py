@@ -95,7 +95,7 @@ def _endpoint(url: str) -> str:
 
 
 def parse_proxy(proxy: str) -> URL:
-    """Raises ConfigError."""
+    """Return the URL of an HTTP proxy. Raises ConfigError."""
     from yarl import URL
 
     try:

@@ -66,7 +66,10 @@ class Sieve:
         self._is_known = b""
 
     def begin(self, rules: object, known: set[int], on_skip: Callable[[int, list[bytes], int], None]) -> None:
-        """`on_skip` gets the number of the first of some consecutive lines, those lines, and their seed."""
+        """Begin to skip the known lines.
+
+        `on_skip` gets the number of the first of some consecutive lines, those lines, and their seed.
+        """
         self._rules = ascii((rules, self._reader.rules()))
         self.unseen, self._on_skip = known, on_skip
         self._follow_state()
