@@ -20,7 +20,8 @@ _OWN = os.path.join(os.path.dirname(_WORKER), "")
 _LOOPS = frozenset(os.path.join(_WORKER, name) for name in ("runner.py", "batch_runner.py", "concurrent.py"))
 #: This file calls a handler only through a runner. Its other calls, such as those after a timeout, are no job's.
 _SYNC_WORKER = os.path.join(_WORKER, "sync.py")
-_LIBRARIES = ("<frozen ", *(os.path.join(path, "") for path in (sysconfig.get_path("stdlib"), *site.getsitepackages())))
+#: A name in angle brackets is that of a frozen module, or of generated code such as SQLAlchemy's wrappers.
+_LIBRARIES = ("<", *(os.path.join(path, "") for path in (sysconfig.get_path("stdlib"), *site.getsitepackages())))
 _RESUMABLE = (CoroutineType, GeneratorType, AsyncGeneratorType)
 
 

@@ -55,6 +55,17 @@ def test_application_calls_come_first_and_own_calls_are_left_out():
     assert frames.split_calls([library, own], "batchq.webhooks") == ([library], None)
 
 
+@pytest.mark.parametrize("path", ["<string>", "<sqlalchemy generated _go() wrapper for sqlalchemy.orm.session.commit>"])
+def test_function_that_a_library_has_generated_belongs_to_the_library(path):
+    commit, save = call("commit", path=path, module="sqlalchemy.orm.session"), call("save")
+    assert frames.split_calls([commit, save], "images") == ([save], commit)
+
+
+def test_handler_without_a_file_belongs_to_the_application():
+    library, handler = call("loads", path=json.__file__, module="json"), call("save", path="<stdin>", module="__main__")
+    assert frames.split_calls([library, handler], "__main__") == ([handler], library)
+
+
 @pytest.mark.parametrize(("caller", "functions"), [("runner.py", ["look"]), ("sync.py", [])])
 def test_library_that_the_worker_calls_after_the_handler_is_not_the_jobs_place(caller, functions):
     def look():
