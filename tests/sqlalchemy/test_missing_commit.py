@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq import App
+from batchq import App, webhooks
 from tests.support.dependencies import require
 
 require("sqlalchemy")
@@ -99,6 +99,20 @@ def test_warning_names_the_handler_and_the_call_without_failing_a_strict_suite(r
     assert str(warning.message).startswith("No commit followed enqueue_on_commit, so a job of send_mail ")
     line = Path(warning.filename).read_text().splitlines()[warning.lineno - 1]
     assert line.strip() == "enqueue_on_commit(session, handler)"
+
+
+def test_warning_names_each_line_that_published_a_webhook():
+    app, urls = App("memory:"), {1: "http://127.0.0.1/a", 2: "http://127.0.0.1/b"}
+    deliver = webhooks.register(app, endpoints=lambda customer, endpoint_id: None)
+
+    async def view(session):
+        deliver.publish("acme", urls, {}, event_id="paid", session=session)
+        await deliver.apublish("acme", urls, {}, event_id="sent", session=session)
+
+    with pytest.warns(RuntimeWarning, match="No commit followed") as shown, app.testing(), Session() as session:
+        asyncio.run(view(session))
+    first = view.__code__.co_firstlineno
+    assert [(one.filename, one.lineno) for one in shown] == [(__file__, first + 1), (__file__, first + 2)]
 
 
 @pytest.mark.parametrize(("action", "count"), [("default", 1), ("ignore", 0)])
