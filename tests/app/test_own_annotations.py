@@ -8,7 +8,7 @@ from typing import get_type_hints
 import pytest
 
 import batchq
-from batchq import BoundCall, Handler, JobRef, Step
+from batchq import BoundCall, Handler, JobRef, Step, pytest_plugin
 from tests.support.dependencies import require
 
 
@@ -22,6 +22,12 @@ def test_annotations_of_a_method_are_resolved(method):
 @pytest.mark.parametrize("kind", [BoundCall, Handler, JobRef, Step])
 def test_every_method_has_a_signature(kind):
     assert all(inspect.signature(method) for _, method in inspect.getmembers(kind, inspect.isfunction))
+
+
+@pytest.mark.parametrize("fixture", [pytest_plugin.batchq_app, pytest_plugin.batchq_jobs], ids=["app", "jobs"])
+def test_every_fixture_has_a_signature(fixture):
+    """pytest 8.3 evaluates their annotations in every project, and would not start."""
+    assert "request" in inspect.signature(fixture).parameters
 
 
 def functions_of(kind):
