@@ -45,16 +45,21 @@ if __name__ == "__main__":
 """
 
 
-def test_pool_runs_handlers_and_hooks(tmp_path):
-    program = Program(tmp_path, {"tasks.py": TASKS})
+@pytest.fixture(params=["", "from __future__ import annotations"], ids=["deferred", "strings"])
+def tasks(request):
+    return request.param + TASKS
+
+
+def test_pool_runs_handlers_and_hooks(tmp_path, tasks):
+    program = Program(tmp_path, {"tasks.py": tasks})
     program.run("-m", "batchq", "check", "tasks:app")
     program.run("tasks.py")
     program.burst(app="tasks:app")
     assert program.notes() == [["Order", 7], ["dead", "ship"]]
 
 
-def test_import_converts_the_other_columns_and_is_not_repeated(tmp_path):
-    program = Program(tmp_path, {"tasks.py": TASKS, "users.csv": "name,paid\nA,false\n"}, BATCHQ_APP="tasks:app")
+def test_import_converts_the_other_columns_and_is_not_repeated(tmp_path, tasks):
+    program = Program(tmp_path, {"tasks.py": tasks, "users.csv": "name,paid\nA,false\n"}, BATCHQ_APP="tasks:app")
     for _ in range(2):
         program.run("-m", "batchq", "import", "users.csv", "--job", "add_user")
         program.burst(app="tasks:app")

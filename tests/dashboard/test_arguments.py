@@ -66,6 +66,7 @@ def test_values_arrive_in_their_types(app, jobs, client, options):
         (int | str, "5", 5),
         (int | str, '"5"', "5"),
         (list[Line], '[{"price": "2.50"}]', [Line(Decimal("2.50"))]),
+        ("list[Line] | None", '[{"price": "2.50"}]', [Line(Decimal("2.50"))]),
         (Customer, '{"name": "Ada"}', Customer(name="Ada")),
     ]
     if not options:

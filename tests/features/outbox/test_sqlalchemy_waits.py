@@ -132,9 +132,10 @@ def test_early_answers_and_imports_are_refused(shop, tmp_path):
 
 
 @on_sqlite
-def test_none_is_refused_for_a_required_id_while_an_object_is_new(shop):
+@pytest.mark.parametrize("id_type", [int, "int"], ids=["class", "string"])
+def test_none_is_refused_for_a_required_id_while_an_object_is_new(shop, id_type):
     @shop.app.job
-    def receipt(order_id: int, coupon_id: int | None = None, note: str = ""): ...
+    def receipt(order_id: id_type, coupon_id: int | None = None, note: str = ""): ...
 
     with shop.app.testing(), shop.session.begin() as session:
         session.add(order := Order())
