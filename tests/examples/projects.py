@@ -49,9 +49,8 @@ class Project:
             file.write(text)
 
     def run(self, command):
-        done = subprocess.run(
-            _arguments(command), cwd=self.folder, env=self.env, capture_output=True, text=True, timeout=2 * DEADLINE_S
-        )
+        """Return a command's output. Only the test's own time limit applies, because some commands do much work."""
+        done = subprocess.run(_arguments(command), cwd=self.folder, env=self.env, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

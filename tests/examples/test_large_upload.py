@@ -6,7 +6,8 @@ import pytest
 
 from tests.examples.projects import Project
 
-pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(300)]
+# An import takes about 30 s of CPU time, and may share its core with several other tests.
+pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(900)]
 
 UPLOAD = """
 from django.contrib.auth.models import User
