@@ -12,8 +12,8 @@ from tests.support.servers import flavours, free_port
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 
 
-#: Only detects a hang. The largest smoke runs need about 25 s of CPU.
-DEADLINE_S = 300
+#: Only detects a hang. The largest smoke runs need about 40 s of CPU, and may get a tenth of a core.
+DEADLINE_S = 900
 
 
 def smoke(name: str, tmp: Path, *options: str) -> list[str]:
