@@ -6,8 +6,7 @@ import pytest
 
 from tests.examples.projects import Project
 
-# An import takes about 30 s of CPU time, and may share its core with several other tests.
-pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 UPLOAD = """
 from django.contrib.auth.models import User

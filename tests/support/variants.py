@@ -13,6 +13,8 @@ from tests.support.servers import FLAVOURS
 STORE_FIXTURES = ("backend", "place", "rig", "any_url")
 #: In these folders, the store itself is the subject.
 ON_BOTH_STORES = ("tests/chaos/", "tests/contract/", "tests/stores/")
+#: Only ends a hung test. A slow one can need a minute of CPU time, and get a tenth of a core.
+SLOW_TIMEOUT_S = 1200
 
 
 def seeds(count, *, in_gate):
@@ -48,6 +50,8 @@ def pytest_itemcollected(item):
     marker = item.get_closest_marker("slow_variants")
     if marker and re.search(marker.args[0], item.callspec.id):
         item.add_marker("slow")
+    if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 
 @pytest.hookimpl(tryfirst=True)
