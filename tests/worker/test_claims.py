@@ -191,6 +191,8 @@ def test_connections_that_the_server_closes_when_idle_are_reopened_silently(serv
     pool = rig.start(*NO_POLLING_FLAGS, n=2)
     before = pool.log()
     rig.until(lambda: sum("b" not in one["flags"] for one in server.client.client_list()) == 1, "all are closed")
+    # Redis can close a long BLPOP as idle before it has sent the reply. Only polling finds the job then.
+    server.client.config_set("timeout", 0)
     rig.enqueue("work", delay_ms=10)
     rig.until_counts(done=1)
     assert pool.log() == before
