@@ -42,9 +42,10 @@ RELEASES = (
     "15b6638",
     "8190bce",
     "ac4f75d",
+    "6304571",
 )
 V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9 = RELEASES[:9]
-V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16, V0_17, V0_18, V0_19, V0_20 = RELEASES[9:]
+V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16, V0_17, V0_18, V0_19, V0_20, V0_21 = RELEASES[9:]
 #: The application modules that each deployment gets.
 APPS = (
     "tasks.py",
@@ -64,6 +65,7 @@ APPS = (
     "tasks_0_19.py",
     "tasks_0_20.py",
     "manage_0_20.py",
+    "tasks_0_21.py",
     "tagged_tasks.py",
     "value_tasks.py",
     "outbox_tasks.py",

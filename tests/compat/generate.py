@@ -18,7 +18,7 @@ from .deployment import HERE, RELEASES, Deployment
 
 #: Later releases cannot write the scenarios "0_16" and "0_18", because they convert the cells of imports differently,
 #: nor "0_19", because they store no job before its commit.
-SCENARIOS = ("", "-values", *(f"-0_{minor}" for minor in (*range(5, 13), 17, 20)))
+SCENARIOS = ("", "-values", *(f"-0_{minor}" for minor in (*range(5, 13), 17, 20, 21)))
 SNAPSHOTS = [f"{RELEASES[-1]}-{store}{scenario}" for store in ("spool", "redis") for scenario in SCENARIOS]
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"

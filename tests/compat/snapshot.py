@@ -63,6 +63,7 @@ def store_hashes(deployment):
         "<by-report>": import_hash("by-report", "book"),
         "<by-price>": import_hash("by-price", "save"),
         "<by-cost>": import_hash("by-cost", "save"),
+        "<by-stock>": import_hash("by-stock", "count"),
         "<north>": import_hash("by-owner", "load_rows", "north", {"tenant": "north"}),
         "<south>": import_hash("by-owner", "load_rows", "south", {"tenant": "south"}),
         "<blobs>": hashlib.sha256(blob_store.encode()).hexdigest()[:8],
@@ -107,7 +108,7 @@ def save(name, deployment, client, expected):
         str(path.relative_to(folder)) for p in ("queue*/**/", "blobs/", "resume/") for path in folder.glob(p)
     )
     patterns = ("queue/FORMAT", "queue/gate", "queue/inbox/*/*", "queue.imports/*.json", "rows.csv")
-    patterns += ("queue.corrections/*.json", "queue.corrections/*.table")
+    patterns += ("queue.corrections/*.json", "queue.corrections/*.table", "queue.corrections/*.feed")
     data["files"] = {str(path.relative_to(folder)): path.read_text() for p in patterns for path in folder.glob(p)}
     binary = (path for p in ("queue.corrections/*.rows", "by-*.csv") for path in folder.glob(p))
     data["binary_files"] = {str(path.relative_to(folder)): base64.b64encode(path.read_bytes()) for path in binary}
