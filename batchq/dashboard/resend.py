@@ -1,7 +1,6 @@
 """The actions that do what `batchq resend` does: for one webhook delivery, and for the row of an endpoint or host."""
 
 from batchq.client import deliveries
-from batchq.client.circuits import delivery_handlers
 from batchq.core.formats.states import State
 from batchq.core.util.durations import DAY
 from batchq.core.util.text import plural
@@ -31,7 +30,7 @@ def resend_delivery(context: Context) -> ActionResult | ConfirmationPrompt:
 def resend_endpoint(context: Context) -> ActionResult | ConfirmationPrompt:
     """Send the deliveries that wait, and those that died in the day before the question."""
     limiter, registry = require_limiter(context), context.app.registry
-    if not delivery_handlers(registry, limiter.gate.name):
+    if not deliveries.delivery_handlers(registry, limiter.gate.name):
         raise ConfigError(_NEEDS_APP)
     asked_ms = context.number("before", context.now_ms)
     found = deliveries.select_under_circuit(
