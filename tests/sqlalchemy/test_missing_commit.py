@@ -109,8 +109,13 @@ def test_warning_names_each_line_that_published_a_webhook():
         deliver.publish("acme", urls, {}, event_id="paid", session=session)
         await deliver.apublish("acme", urls, {}, event_id="sent", session=session)
 
-    with pytest.warns(RuntimeWarning, match="No commit followed") as shown, app.testing(), Session() as session:
+    with (
+        pytest.warns(RuntimeWarning, match="No commit followed publish,") as shown,
+        app.testing(),
+        Session() as session,
+    ):
         asyncio.run(view(session))
+    assert not [one for one in shown if "enqueue_on_commit" in str(one.message)]
     first = view.__code__.co_firstlineno
     assert [(one.filename, one.lineno) for one in shown] == [(__file__, first + 1), (__file__, first + 2)]
 

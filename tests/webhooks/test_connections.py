@@ -7,6 +7,7 @@ import threading
 import time
 from contextlib import closing, contextmanager
 
+import aiohttp
 import pytest
 from yarl import URL
 
@@ -16,7 +17,8 @@ from batchq.webhooks.client import Client
 from batchq.webhooks.guard import Guard
 from batchq.worker import caller
 from tests.support.waiting import DEADLINE_S
-from tests.webhooks.deliveries import attempt, make_certificate
+from tests.webhooks.customers import Customers
+from tests.webhooks.deliveries import SECRET, attempt, make_certificate
 from tests.webhooks.deliveries import receiver as receiver
 
 
@@ -101,3 +103,31 @@ def test_delivery_raises_only_a_low_limit_of_open_files(receiver, monkeypatch, s
     monkeypatch.setattr(resource, "setrlimit", limits.__setitem__)
     assert attempt(receiver.url) is None
     assert limits == {resource.RLIMIT_NOFILE: (expected, hard)}
+
+
+def test_tracer_sees_only_the_origin_of_a_published_delivery(receiver, monkeypatch):
+    wrapped, traced = [], []
+    create, request = aiohttp.ClientSession.__init__, aiohttp.ClientSession._request
+
+    async def on_start(session, context, params):
+        traced.append(params.url.path)
+
+    def create_with_tracer(self, **options):
+        tracer = aiohttp.TraceConfig()
+        tracer.on_request_start.append(on_start)
+        create(self, trace_configs=[tracer], **options)
+
+    def wrap(self, method, url, **options):
+        wrapped.append(url.path_qs)
+        return request(self, method, url, **options)
+
+    monkeypatch.setattr(aiohttp.ClientSession, "__init__", create_with_tracer)
+    monkeypatch.setattr(aiohttp.ClientSession, "_request", wrap)
+    app = App("memory:")
+    customers = Customers(app, secrets=[SECRET])
+    customers.set(f"{receiver.url}/private?key=1")
+    with app.testing(inline=True):
+        customers.publish("evt")
+        customers.deliver.enqueue(f"{receiver.url}/own", {})
+    assert [got.path for got in receiver.got] == ["/private", "/own"]
+    assert (wrapped, traced) == (["/", "/own"], ["/own"])

@@ -156,9 +156,9 @@ def _unwatch(waiting: list[_Waiting]) -> None:
 def _report_missing_commit(waiting: list[_Waiting]) -> None:
     for one in waiting:
         why = (
-            f"A job of {one.site.name} was discarded, because enqueue_on_commit came after its session's last "
-            "commit. Commit after that call, or use enqueue if the data is already committed. If the job should be "
-            "discarded, as after an exception, call rollback() before closing the session."
+            f"A job of {one.site.name} was discarded, because {one.site.call} came after its session's last commit. "
+            f"Commit after that call, or use {one.site.plain_call} if the data is already committed. If the job should "
+            "be discarded, as after an exception, call rollback() before closing the session."
         )
         Mistake("commit_missing", one.site.name, why).log(queue=one.job.queue, job=one.job.receipt.ids[0])
         is_in_test = one.unwatch is not None
