@@ -99,6 +99,7 @@ def limits():
         constants("features.imports.send.packs", "MAX_ROWS", "MAX_BYTES"),
         constants("webhooks.handler", "PER_HOST"),
         constants("webhooks.addresses", "MAX_PART"),
+        constants("webhooks.client", "START_BYTES"),
         [import_module("batchq.ingress.sources").Source.__dataclass_fields__["max_body"].default],
         constants("ingress.signatures", "TOLERANCE_S"),
         constants("ingress.web", "MAX_CALLS"),
