@@ -16,8 +16,13 @@ _READ_EXPIRING = sql("SELECT CAST(data AS BLOB) FROM last_import WHERE key=? AND
 _DELETE_EXPIRING = sql("DELETE FROM last_import WHERE until<=?")
 
 
-def save(tx: QueueTransaction, import_id: str, page: int, data: bytes) -> int:
-    return tx.db.execute(_SAVE, (tx.queue, import_id, page, tx.now, data)).rowcount
+def save(tx: QueueTransaction, import_id: str, page: int, data: bytes, expected: bytes | None) -> bool:
+    if expected is not None:
+        [stored] = tx.db.execute(_READ, (tx.queue, import_id, page)).fetchone() or [b""]
+        if stored != expected:
+            return False
+    tx.db.execute(_SAVE, (tx.queue, import_id, page, tx.now, data))
+    return True
 
 
 def read(database: Database, queue: str, import_id: str, page: int) -> bytes:

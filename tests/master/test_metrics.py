@@ -127,7 +127,7 @@ def test_start_fails_if_the_metrics_port_is_in_use(metrics_rig: Rig) -> None:
 def test_documented_metrics_match_the_exported_ones(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP + "\napp.schedule(send, every=0.5, args=[2])")
-    FeedRecord("prices", "send", "", {}).save(rig.store, {})
+    FeedRecord("prices", "send", "", {}).save(rig.store, {"due": "0 6 * * *"})
     pool = rig.start("--metrics-port", "0", "-q", "mail", queue="mail")
     url = address(rig, pool)
     rig.until(lambda: any(one.last_success_ms for one in list_schedules(rig.store)), "the schedule has run")
