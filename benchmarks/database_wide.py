@@ -1,10 +1,8 @@
-"""The wide files of database.py, and their app: orders with 20 columns, of which 11 are not text."""
+"""The wide files of database.py: orders with 20 columns, of which 11 are not text."""
 
 import csv
-import inspect
 import random
-import re
-from annotationlib import Format, get_annotations
+from collections.abc import Iterable
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -17,66 +15,46 @@ TABLE = """
         shipped_on date, updated_at timestamp, note text
     )
 """
+BAD_EVERY = 100
 
 
-def order(
-    number: int,
-    customer_id: int,
-    first_name: str,
-    last_name: str,
-    email: str,
-    street: str,
-    city: str,
-    country: str,
-    sku: str,
-    status: str,
-    quantity: int,
-    unit_price: Decimal,
-    total: Decimal,
-    weight: float,
-    discount: float | None,
-    is_paid: bool,
-    ordered_on: date,
-    shipped_on: date | None,
-    updated_at: datetime,
-    note: str,
-) -> None:
-    """The parameters are the columns of the file and of the table."""
-
-
-COLUMNS = list(inspect.signature(order).parameters)
-
-
-def adapt(recipe: str, *, is_typed: bool) -> str:
-    """Edit the manual's recipe for this table. No key is repeated, so its upsert never runs."""
-    names = ", ".join(COLUMNS)
-    edits = {r"(?<=COPY orders \()[^)]+": names}
-    if is_typed:
-        annotations = get_annotations(order, format=Format.STRING)
-        parameters = ", ".join(f"{name}: {annotations[name]}" for name in COLUMNS)
-        imports = "from datetime import date, datetime\nfrom decimal import Decimal\n"
-        edits[r"def order\(.*\n.*\n.*"] = f"{imports}def order({parameters}) -> list:\n    return [{names}]"
-        edits["signature=order"] = "signature=order, validate=True"
-    else:
-        edits |= {r"(?<=def order\()[^)]+": names, r"(?<=for cell in \()[^)]+": names}
-    for pattern, replacement in edits.items():
-        recipe, count = re.subn(pattern, replacement, recipe)
-        if count != 1:
-            raise RuntimeError(f"The recipe has {count} matches of {pattern}")
-    return recipe
-
-
-def write_file(path: Path, rows: int, *, is_long: bool) -> None:
-    """As JSON, a row has about 400 bytes, or 720 with a long note."""
+def write_file(path: Path, count: int) -> int:
+    """Write the variant that the path names, and return the number of good rows."""
     draw = random.Random(1)
+    columns = list(_random_order(0, random.Random(1)))
+    bad = range(BAD_EVERY // 3, count, BAD_EVERY) if path.stem == "bad" else range(0)
+    orders = (_random_order(number, draw) | ({"total": -1} if number in bad else {}) for number in range(count))
+    if path.stem == "long":
+        note = "please ring twice, and leave it at the door. " * 7
+        orders = (order | {"note": f"Order {order['number']}: {note}"} for order in orders)
+    rows: Iterable[Iterable[object]] = (order.values() for order in orders)
+    if path.stem == "xlsx":
+        _write_workbook(path, columns, rows)
+        return count
+    is_german = path.stem == "german"
     with path.open("w", newline="", encoding="utf-8") as file:
-        writer = csv.DictWriter(file, COLUMNS, lineterminator="\n")
-        writer.writeheader()
-        for number in range(rows):
-            row = _random_order(number, draw)
-            if is_long:
-                row["note"] = f"Order {number}: " + "please ring twice, and leave it at the door. " * 7
-            writer.writerow(row)
+        writer = csv.writer(file, delimiter=";" if is_german else ",", lineterminator="\n")
+        writer.writerow(columns)
+        writer.writerows((map(_in_german, row) for row in rows) if is_german else rows)
+    return count - len(bad)
+
+
+def _in_german(value: object) -> object:
+    if isinstance(value, Decimal | float):
+        return f"{value:,}".translate(str.maketrans(".,", ",."))
+    if isinstance(value, date):
+        return value.strftime("%d.%m.%Y %H:%M:%S" if isinstance(value, datetime) else "%d.%m.%Y")
+    return value
+
+
+def _write_workbook(path: Path, columns: list[str], rows: Iterable[Iterable[object]]) -> None:
+    import xlsxwriter
+
+    with xlsxwriter.Workbook(path, {"default_date_format": "yyyy-mm-dd hh:mm:ss"}) as book:
+        sheet = book.add_worksheet()
+        sheet.write_row(0, 0, columns)
+        for number, row in enumerate(rows, 1):
+            sheet.write_row(number, 0, list(row))
 
 
 def _random_order(number: int, draw: random.Random) -> dict[str, object]:

@@ -1,12 +1,12 @@
 """How much CPU time does a feed take, compared with --only-changed and with dlt's merge?
 
 Each loader writes two files of three columns to PostgreSQL: a first one, and the next night's, in which 1% of the
-records have changed and 0.1% have left. The keys are in no order. Only the feed deletes the records that have left.
-batchq uses a batch handler with --pack, and one worker.
+records have changed and 0.1% have left. The keys are in no order. Only the feeds delete the records that have left.
+batchq has one worker, and uses either `tables.register` or a batch handler with --pack.
 
 The figures are the user and system time of every process but PostgreSQL, with start-up, and the peak memory of the
-importer. Needs PostgreSQL's server programs, and the `test` and `test-apps` extras. --python must have pyarrow and
-dlt[postgres], or dlt is skipped.
+importer. PostgreSQL's own time follows them. Needs PostgreSQL's server programs, and the `test` and `test-apps` extras.
+--python must have pyarrow and dlt[postgres], or dlt is skipped.
 """
 
 import argparse
@@ -19,13 +19,18 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import rig
-from database import Usage, is_installed, postgres, start, usages
+from database import APP as TABLE_APP
+from database import Run, Usage, is_installed, postgres, server_cpu_s, start, usages, with_batchq
 
 TABLE = "CREATE TABLE prices (sku text PRIMARY KEY, name text, price numeric)"
 CHANGED_EVERY = 100
 REMOVED_EVERY = 1000
 NIGHTS = ("first file", "next night")
-MODES = {"--only-changed": ["--only-changed"], "--key": ["--key", "sku", "--on-removed", "delete"]}
+MODES = {
+    "table": ["--job", "prices", "--key", "sku", "--on-removed", "prices:delete"],
+    "key": ["--job", "save", "--pack", "--key", "sku", "--on-removed", "delete"],
+    "only-changed": ["--job", "save", "--pack", "--only-changed"],
+}
 APP = """
 from decimal import Decimal
 from functools import cache
@@ -54,8 +59,8 @@ def save(jobs):
 def delete(sku: str):
     connect().execute("DELETE FROM prices WHERE sku = %s", [sku])
 """
-#: By store, loader and night, the usage of each process in each run. The importer comes first.
-Runs = dict[tuple[str, str, str], list[list[Usage]]]
+#: By store, loader and night.
+Runs = dict[tuple[str, str, str], list[Run]]
 
 
 def write_file(path: Path, rows: int, *, is_next: bool) -> None:
@@ -66,26 +71,6 @@ def write_file(path: Path, rows: int, *, is_next: bool) -> None:
                 continue
             price = 1000 if is_next and number % CHANGED_EVERY == 0 else 1 + number % 500
             file.write(f"SKU-{number * 2654435761 % 2**32:08X},Article {number % 9973},{price}.{number % 100:02}\n")
-
-
-def with_batchq(folder: Path, path: Path, url: str, flags: list[str]) -> list[Usage]:
-    """Return the usage of the importer, the pool and Redis."""
-    (folder / "prices.py").write_text(APP)
-    env = {"BATCHQ_URL": url, "BATCHQ_APP": "prices:app"}
-    if is_redis := url.startswith("redis:"):
-        env["BATCHQ_SPOOL"] = str(folder / "fallback")
-    served_s = rig.redis_cpu_s(url) if is_redis else 0
-    batchq = (sys.executable, "-m", "batchq")
-    pool = start(folder, *batchq, "start", "-n", "1", **env)
-    try:
-        options = ("--job", "save", "--name", "prices", "--pack", "--max-pending", "50000", "--follow", *flags)
-        start(folder, *batchq, "import", str(path), *options, **env).wait()
-    finally:
-        for master in pool.children():
-            master.terminate()
-        pool.wait()
-    redis = [Usage(rig.redis_cpu_s(url) - served_s, 0)] if is_redis else []
-    return [*usages(folder)[-2:], *redis]
 
 
 def with_dlt(folder: Path, path: Path, python: str) -> list[Usage]:
@@ -108,7 +93,7 @@ def compare(
     paths = {night: root / f"{night}.csv" for night in NIGHTS}
     for night, path in paths.items():
         write_file(path, args.rows, is_next=night != NIGHTS[0])
-    loaders = [(store, mode) for store in stores for mode in MODES]
+    loaders = [(store, mode) for store in stores for mode in args.modes]
     if is_installed("dlt", args.python):
         loaders.append(("", "dlt merge"))
     runs: Runs = defaultdict(list)
@@ -117,22 +102,25 @@ def compare(
         folder = Path(tempfile.mkdtemp(dir=root))
         url = stores[store]() if store else ""
         for night, path in paths.items():
-            used = with_batchq(folder, path, url, MODES[name]) if store else with_dlt(folder, path, args.python)
-            runs[store, name, night].append(used)
-        check_table(database, args.rows, folder, has_removed=name == "--key")
+            before_s = server_cpu_s(database)
+            if store:
+                app = TABLE_APP.format("prices") if name == "table" else APP
+                used = with_batchq(folder, path, url, app, "--name", "prices", *MODES[name])
+            else:
+                used = with_dlt(folder, path, args.python)
+            runs[store, name, night].append(Run(used, server_cpu_s(database) - before_s))
+        check_table(database, args.rows, folder, has_removed=name in ("table", "key"))
     return runs
 
 
 def report(runs: Runs) -> None:
-    importer_s = {key: rig.middle(run[0].cpu_s for run in repeats) for key, repeats in runs.items()}
-    total_s = {key: rig.middle(sum(one.cpu_s for one in run) for run in repeats) for key, repeats in runs.items()}
+    total_s = {key: rig.middle(run.cpu_s for run in repeats) for key, repeats in runs.items()}
     for key in sorted(runs, key=lambda key: NIGHTS.index(key[2])):
         store, name, night = key
-        seconds = [run[0].cpu_s for run in runs[key]]
-        memory = max(run[0].memory_mib for run in runs[key])
-        cells = [f"importer {importer_s[key]:.1f} s ({min(seconds):.1f}-{max(seconds):.1f}), {memory:.0f} MiB"]
-        if name == "--key":
-            cells.append(f"{importer_s[key] / importer_s[store, '--only-changed', night]:.2f} x --only-changed")
+        seconds = [run.used[0].cpu_s for run in runs[key]]
+        memory = max(run.used[0].memory_mib for run in runs[key])
+        cells = [f"importer {rig.middle(seconds):.1f} s ({min(seconds):.1f}-{max(seconds):.1f}), {memory:.0f} MiB"]
+        cells.append(f"PostgreSQL {rig.middle(run.server_s for run in runs[key]):.1f} s")
         cells.append(f"in all {total_s[key]:.1f} s")
         if store and (dlt_s := total_s.get(("", "dlt merge", night))):
             cells.append(f"{total_s[key] / dlt_s:.2f} x dlt")
@@ -143,6 +131,9 @@ def main() -> None:
     args = rig.begin(
         __doc__,
         rows=rig.Option(1_000_000, 2000, "N", "rows in the first file"),
+        modes=rig.Option(
+            list(MODES)[1:], list(MODES)[1:], "MODE", "table, or key and only-changed with a batch handler"
+        ),
         python=rig.Option(sys.executable, sys.executable, "PATH", "the interpreter that has dlt"),
     )
     args.python = os.path.abspath(args.python)

@@ -83,7 +83,7 @@ def test_database_benchmark_loads_each_file_on_both_stores() -> None:
     with tempfile.TemporaryDirectory() as folder:
         # PostgreSQL may run as another user.
         Path(folder).chmod(0o755)
-        assert sum("batchq --pack" in line for line in smoke("database", Path(folder))) == 8
+        assert sum("importer" in line for line in smoke("database", Path(folder))) == 14
 
 
 @pytest.mark.process
@@ -92,7 +92,7 @@ def test_database_benchmark_loads_each_file_on_both_stores() -> None:
 def test_feed_benchmark_compares_both_nights_on_both_stores() -> None:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)
-        assert sum("x --only-changed" in line for line in smoke("feeds", Path(folder))) == 4
+        assert sum("in all" in line for line in smoke("feeds", Path(folder))) == 8
 
 
 @pytest.mark.process

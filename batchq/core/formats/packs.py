@@ -5,9 +5,16 @@
 `pack` has the rows, their lines and their `max_attempts`. It is JSON inside a string, so that listings and the history
 do not decode the rows. Its checkpoint is a hexadecimal bit set of the rows that have completed. A correction stores
 that set and the corrected rows in `kwargs`. See `batchq.core.formats.batch.size_in_batch` for its id.
+
+A table's pack has text in place of the list of rows. See `TextFormat` for its other keys.
+
+    {"columns":["n","note"],"delimiter":",","not_null":[],"stamp":"9f2c…","csv":"1,tea\\n2,\\n"}
+
+A release without tables takes that for damage, so the pack is dead there until it is requeued.
 """
 
-from collections.abc import Mapping
+import io
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -22,9 +29,60 @@ FILE_KEY, LINE_KEY = "import_file", "import_line"
 _MAX_ATTEMPTS = 10
 
 
-def serialize(handler: str, values: list[Any], lines: list[int], max_attempts: int | None) -> bytes:
+def serialize(handler: str, values: list[Any] | dict[str, Any], lines: list[int], max_attempts: int | None) -> bytes:
     content = orjson.dumps([orjson.Fragment(orjson.dumps(values)), lines, max_attempts]).decode()
     return orjson.dumps({"job": handler + PACK_SUFFIX, "max": _MAX_ATTEMPTS, "pack": content})
+
+
+class TextFormat(NamedTuple):
+    """How a table's rows are written as CSV."""
+
+    columns: list[str]
+    delimiter: str
+    #: The columns in which an empty cell is "". In the others it is None, with or without quotes.
+    not_null: list[str]
+    #: Identifies the description of the columns with which the importer has checked the rows.
+    stamp: str
+
+    def line_of(self, row: Mapping[str, Any]) -> str:
+        cells = map(row.__getitem__, self.columns)
+        return self.delimiter.join(["" if cell is None else '"' + str(cell).replace('"', '""') + '"' for cell in cells])
+
+
+class PackText(NamedTuple):
+    """The rows of a table's pack. Its handler gets them as one argument, which no stored job can have."""
+
+    form: TextFormat
+    csv: str
+    lines: list[int]
+
+    @classmethod
+    def of_pack(cls, fields: Mapping[str, Any]) -> PackText | None:
+        """Take a decoded job. Return None if it has a list of rows, has been corrected, or is damaged."""
+        with suppress(ValueError, TypeError, LookupError, AttributeError):
+            if fields["pack"].startswith("[{") and not fields.get("kwargs"):
+                stored, lines, _ = orjson.loads(fields["pack"])
+                return cls.parse(stored, lines)
+        return None
+
+    @classmethod
+    def parse(cls, stored: dict[str, Any], lines: list[int]) -> PackText:
+        return cls(TextFormat._make(map(stored.__getitem__, TextFormat._fields)), stored["csv"], lines)
+
+    def stored(self) -> dict[str, Any]:
+        return self.form._asdict() | {"csv": self.csv}
+
+    def rows(self) -> Iterator[dict[str, str | None]]:
+        """Raises ValueError or TypeError."""
+        import csv
+
+        csv.field_size_limit(max(csv.field_size_limit(), len(self.csv)))
+        empty = [(name, "" if name in self.form.not_null else None) for name in self.form.columns]
+        try:
+            for cells in csv.reader(io.StringIO(self.csv, newline=""), delimiter=self.form.delimiter):
+                yield {name: cell or value for (name, value), cell in zip(empty, cells or [""], strict=True)}
+        except csv.Error as error:
+            raise ValueError(str(error)) from None
 
 
 class PackContent(NamedTuple):
@@ -42,6 +100,8 @@ class PackContent(NamedTuple):
         """Take a decoded job and its checkpoint. Raises ValueError."""
         with suppress(ValueError, TypeError, LookupError):
             values, lines, max_attempts = orjson.loads(fields["pack"])
+            if type(values) is dict:
+                values = list(PackText.parse(values, lines).rows())
             edit = fields.get("kwargs") or {"rows": (), "completed": "0"}
             for index, value in edit["rows"]:
                 values[index] = value

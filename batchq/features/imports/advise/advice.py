@@ -8,6 +8,7 @@ from itertools import islice
 from batchq.client.producer import Producer
 from batchq.core.values.cells import is_null
 from batchq.features.imports.advise.mistakes import restart_flags
+from batchq.features.imports.convert.annotations import TABLE
 from batchq.features.imports.corrections.digests import MAX_COUNTED, Digests
 from batchq.features.imports.corrections.original import uncompared_warning
 from batchq.features.imports.listener import ImportListener
@@ -110,7 +111,10 @@ class Advice:
             )
         in_footers = Counter(_bad_cells_of(input_, footers))
         for column, is_missing in converters.bad_cells - in_footers:
-            if is_missing:
+            if input_.layout is not None:
+                what = "missing values" if is_missing else "other spellings"
+                remedy = "choose a key that every row has" if is_missing else "give the table's column the type text"
+            elif is_missing:
                 what, remedy = "missing values", self._remedy_for_missing(input_.types, converters.kinds[column].name)
             else:
                 what, remedy = "other spellings", self._remedy_for_spelling(input_.types)
@@ -181,7 +185,7 @@ class Advice:
         self.report_resumed(source, last.removals, has_record=True)
         text = (
             "nothing was enqueued, because this file was imported before. To run every row again with the present "
-            f"annotations, use {restart_flags(self._options)}."
+            f"{'columns' if TABLE in last.state.options else 'annotations'}, use {restart_flags(self._options)}."
         )
         imports = filter(None, (last.stats, *last.removals.with_dead_rows))
         failing = [one for one in imports if one.failed]

@@ -19,6 +19,8 @@ from batchq.features.imports.readers.kinds import Kind
 RESOLVED = "resolved_annotations"
 #: The fact that holds an import's `Conversion`. `typed` makes each job longer, which moves the boundaries of chunks.
 CONVERTED = "converted"
+#: The fact that describes the columns of a handler's table, which decide what rows are accepted.
+TABLE = "table"
 
 _JSON_CLASSES = (str, int, float, bool, NoneType, list, dict, Any, object)
 #: These validators of pydantic get a value before it is converted.

@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+from batchq.core.handlers.tables import TableLayout
 from batchq.core.values.arity import Arity
 from batchq.features.imports.convert.parameters import Parameters
 from batchq.features.imports.readers.rows import InputRefused, listed
@@ -34,6 +35,11 @@ def find_column(name: str, columns: Sequence[str], plan: dict[str, str]) -> str 
     return next((column for column, parameter in plan.items() if parameter == name), None)
 
 
+def _explain_withheld(columns: Iterable[str], layout: TableLayout) -> str:
+    names = filter(None, (find_name(column, list(layout.withheld)) for column in columns))
+    return "".join(f"The table's column {name} {layout.withheld[name]}. " for name in names)
+
+
 class ColumnMap:
     """Turns a row into arguments. Names are matched loosely only if the handler would refuse them as they are."""
 
@@ -55,6 +61,13 @@ class ColumnMap:
         self.parameters: dict[str, str] = {}
         self.is_needed = bool(self._accepted or options.maps_columns or recorded)
         self.plan = lru_cache(maxsize=256)(self._plan)
+        #: Set if the rows go to a table as text. It describes how they are read, for the digests of that text.
+        self.text_seed = b""
+
+    def seeded(self, raws: Iterable[bytes]) -> list[bytes]:
+        """Return the content for the digest of each of these rows, given its text."""
+        seed = self.text_seed
+        return [seed + raw.rstrip(b"\r\n") for raw in raws]
 
     def _refuse_unknown_names(self, columns: Sequence[str]) -> None:
         options = self._options
@@ -85,10 +98,15 @@ class ColumnMap:
                 )
             unknown = [column for column, name in plan.items() if name not in self._accepted] + sorted(self.ignored)
             missing = [name for name in self._accepted if name not in plan.values()]
+            withheld = ""
+            if layout := self._handler.layout:
+                missing = [name for name in missing if name in layout.key]
+                withheld = _explain_withheld(unknown, layout)
             raise self._refusal(
                 columns,
                 f"the columns do not match. Unknown columns: {listed(unknown) or 'none'}. Missing columns: "
-                f"{listed(missing) or 'none'}. Use --rename OLD=NEW, --drop or --ignore-extra ({problem}). "
+                f"{listed(missing) or 'none'}. {withheld}"
+                f"Use --rename OLD=NEW, --drop or --ignore-extra ({problem}). "
                 "To change the file, rename or delete the unknown columns, and add the missing ones.",
             )
 
@@ -167,7 +185,15 @@ class ColumnMap:
     def _match_loosely(self, plan: dict[str, str]) -> dict[str, str]:
         if self._positional or not (self._ignores_extra or self._misfit(self._handler.matching_arity, plan.values())):
             return plan
-        return {column: find_name(name, self._accepted) or name for column, name in plan.items()}
+        return {column: self._parameter_for(name) for column, name in plan.items()}
+
+    def _parameter_for(self, name: str) -> str:
+        layout = self._handler.layout
+        if layout is None:
+            return find_name(name, self._accepted) or name
+        # A name that is closer to a withheld column must not reach another one.
+        found = find_name(name, list({*self._accepted, *layout.aliases, *layout.withheld})) or name
+        return found if found in self._accepted else layout.aliases.get(found, name)
 
     def _without_extra(self, plan: dict[str, str]) -> dict[str, str]:
         if len(self.ignored) < _MAX_RECORDED:

@@ -67,6 +67,8 @@ class Parameters:
         """
         self.arity, found, self.added = _visible_signature(handler, recorded)
         self._handler = handler
+        #: Set if the parameters are a table's columns.
+        self.layout = None if handler is None or handler.table is None else handler.table.layout
         #: Decides whether columns fit as they are. Only `arity` refuses rows, since middleware may add arguments.
         self.matching_arity = self.arity
         may_look_through = self.arity is not None and not may_be_renamed

@@ -5,16 +5,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from datetime import date
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from typing import NamedTuple, cast
 
 from batchq.client.producer import Producer
 from batchq.context import CurrentJob
 from batchq.core.handlers.registry import HandlerSpec, Registry
+from batchq.core.handlers.tables import TableLayout
 from batchq.core.util.text import utf8
 from batchq.errors import ConfigError
-from batchq.features.imports.convert.annotations import CONVERTED, RESOLVED
+from batchq.features.imports.convert.annotations import CONVERTED, RESOLVED, TABLE
 from batchq.features.imports.convert.column_map import ColumnMap, find_column, find_name
 from batchq.features.imports.convert.parameters import Parameters
 from batchq.features.imports.corrections.edited_table import EditedTable
@@ -22,6 +23,7 @@ from batchq.features.imports.listener import MAX_REPORTED, ImportListener
 from batchq.features.imports.open.identity import source_name, state_file
 from batchq.features.imports.open.rounded import reject_rounded
 from batchq.features.imports.open.sample import Sample
+from batchq.features.imports.open.table_handler import check_for_table, described, text_seed
 from batchq.features.imports.open.type_chooser import TypeChooser
 from batchq.features.imports.readers.column_types import ColumnTypes
 from batchq.features.imports.readers.formats import open_rows
@@ -69,6 +71,11 @@ class Input:
     #: Shared with the import's summary, so it also gets later warnings.
     warnings: list[str]
 
+    @property
+    def layout(self) -> TableLayout | None:
+        """Set if the rows are for a handler from `tables.register`."""
+        return self.parameters.layout
+
 
 class _Rules(NamedTuple):
     """How a file is to be read."""
@@ -107,6 +114,8 @@ class InputOpener:
         self.warnings: list[str] = []
         #: A file is read more than once if it is compared with its last import, or is one of several.
         self._printed: set[str] = set()
+        #: All files see the same columns of a table.
+        self._described = cache(lambda name: described(producer.registry.get(name), options))
         if not self._chooser(producer.registry).base.option and (options.decimal or options.date_order):
             raise ConfigError("--decimal and --date-order need --types")
 
@@ -116,6 +125,8 @@ class InputOpener:
         # For --types handler, `get` refuses a name that is not registered.
         if job is not None and (job in registry or options.types == "handler"):
             handler = registry.get(job)
+            if handler.table is not None:
+                handler = self._described(job)
         return TypeChooser.of(options, registry, handler, self._parameters(handler))
 
     def _parameters(self, handler: HandlerSpec | None, recorded: dict[str, str] | None = None) -> Parameters:
@@ -156,7 +167,13 @@ class InputOpener:
         record = None if table is None else table.correction.found.record
         _check_failed_rows(options, opened, record)
         sample = Sample(opened, is_stream=source.is_stream)
+        if layout := chooser.parameters.layout:
+            check_for_table(opened, sample)
         column_map = self._map_columns(opened, sample, chooser.parameters, record)
+        if layout and table is None:
+            plan = column_map.plan_or_refuse(sample.columns)
+            column_map.text_seed = text_seed(opened, plan)
+            opened = replace(opened, facts=opened.facts | {TABLE: layout.stamp(plan.values())})
         types = opened.types or chooser.base
         if opened.types is None and opened.facts.get("types") == "handler":
             # The reader has seen neither a header nor a row.

@@ -47,6 +47,7 @@ class TypeChooser:
     ) -> TypeChooser:
         is_default = handler is not None and _takes_converted_rows(handler)
         base = ColumnTypes(option=options.types, is_default=is_default, has_default=parameters.has_default)
+        base = replace(base, is_for_table=parameters.layout is not None)
         if is_default and options.types in (None, "handler"):
             base = replace(base, conversion=Conversion.OF_0_17, option="handler")
         return cls(options, registry, handler, parameters, base)

@@ -206,10 +206,13 @@ class Planner:
 
     def _pack_size(self, input_: Input, terms: JobTerms) -> int:
         """Return the most rows in a pack of a new import, or 0. Raises ConfigError."""
-        if not self._options.pack:
+        # A table's rows are packed whenever that is possible.
+        if not (self._options.pack or input_.layout):
             return 0
         if obstacle := obstacle_to_packs(self._producer, terms, input_.handler):
-            raise ConfigError(f"--pack cannot be used: {obstacle}.")
+            if self._options.pack:
+                raise ConfigError(f"--pack cannot be used: {obstacle}.")
+            return 0
         assert input_.handler is not None
         return min(input_.handler.batch, MAX_ROWS)
 

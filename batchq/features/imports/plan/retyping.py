@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from batchq.core.values.cells import Numbers, Regional
-from batchq.features.imports.convert.annotations import CONVERTED, RESOLVED
+from batchq.features.imports.convert.annotations import CONVERTED, RESOLVED, TABLE
 from batchq.features.imports.readers.kinds import Kind
 from batchq.features.imports.request import Options
 
-_FROM_ANNOTATIONS = {"types", "validate", "annotations", RESOLVED, CONVERTED}
+_FROM_ANNOTATIONS = {"types", "validate", "annotations", RESOLVED, CONVERTED, TABLE}
 #: These facts can change with the annotations, or do not matter once a file has been read.
 _INCIDENTAL = {"spellings", "decimal", "pack", "reader"}
 

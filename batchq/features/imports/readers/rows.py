@@ -40,6 +40,16 @@ class Row(NamedTuple):
     raw: Sequence[bytes]
 
 
+class TextRows(Row):
+    """Rows for a table that start on consecutive lines. For each, `value` has its CSV text, and `raw` its original."""
+
+    __slots__ = ()
+    value: list[str]
+
+    def part(self, start: int, end: int) -> TextRows:
+        return TextRows(self.line + start, self.value[start:end], self.raw[start:end])
+
+
 #: Takes the constructor's arguments as a tuple, and saves a Python call per row.
 new_row: Callable[[tuple[int, object, Sequence[bytes]]], Row] = partial(tuple.__new__, Row)
 

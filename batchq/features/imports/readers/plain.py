@@ -1,0 +1,174 @@
+"""Finds the lines of a CSV file that a table can take without their being parsed, and checked cell by cell.
+
+One regular expression accepts only the lines that `InputTable` would read without a doubt and without a warning, and
+that the table's `CellRule`s allow. Any other line takes the usual path. This makes an import several times as fast.
+"""
+
+import re
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from itertools import islice, takewhile
+from typing import Any, NamedTuple, Protocol
+
+from batchq.core.handlers.tables import CellRule
+from batchq.features.imports.readers.columns import Converters
+from batchq.features.imports.readers.dialect import Dialect
+from batchq.features.imports.readers.exclusion import Exclusion
+from batchq.features.imports.readers.rows import TextRows
+from batchq.features.imports.readers.totals import ANY_WORD, TOTALS
+
+_DELIMITERS = (",", ";", "\t", "|")
+_MOST_LINES = 500
+_NOTHING = "(?!)"
+#: Testing the first letter saves most attempts to match the words.
+_NO_TOTAL = "(?!(?=[{}])(?i:{})\\b)".format("".join({*"".join(word[0] + word[0].lower() for word in TOTALS)}), ANY_WORD)
+#: The months, each with its days. The 29th of February is parsed.
+_CALENDAR = (("0[1-9]|1[0-2]", "0[1-9]|1[0-9]|2[0-8]"), ("0[13-9]|1[0-2]", "29|30"), ("0[13578]|1[02]", "31"))
+_YEAR = "[12][0-9]{3}"
+_MINUTES = "(?:[01][0-9]|2[0-3]):[0-5][0-9]"
+_OFFSET = "(?:Z|[-+](?:0[0-9]|1[0-4]):[0-5][0-9])?+"
+_REGIONAL_DATE = re.compile(r"([0-9]{2})[./]([0-9]{2})[./]([0-9]{4})")
+_FROM_COMMA = str.maketrans(",", ".", ".")
+
+
+class _Table(Protocol):
+    """See `InputTable`."""
+
+    names: list[str]
+    first_names: set[str]
+    width: int
+    exclusion: Exclusion
+    converters: Converters | None
+
+    def has_no_total(self) -> bool: ...
+
+
+class _Cell(NamedTuple):
+    pattern: str
+    #: Brings the cells of a column, joined by line breaks, into their standard spelling.
+    respell: Callable[[str], str] | None = None
+
+
+class PlainLines:
+    """It finds none until `allow` has been called."""
+
+    def __init__(self, table: _Table, delimiter: str, encoding: str) -> None:
+        self.delimiter = delimiter
+        self.is_allowed = False
+        self._table = table
+        self._decode = bytes.decode if encoding == "utf-8" else partial(bytes.decode, encoding=encoding)
+        self._rules: Sequence[CellRule | None] = ()
+        # A later row can decide a column's style.
+        self._compiled = lru_cache(maxsize=1)(self._compile)
+
+    @classmethod
+    def of(cls, table: _Table, dialect: Dialect, encoding: str) -> PlainLines | None:
+        is_standard = dialect == Dialect(dialect.delimiter, skip_lines=dialect.skip_lines)
+        has_all_cells = len(table.names) == table.width > 1 and not table.exclusion.rules
+        if is_standard and has_all_cells and dialect.delimiter in _DELIMITERS and table.converters is not None:
+            return cls(table, dialect.delimiter, encoding)
+        return None
+
+    def allow(self, rules: Sequence[CellRule | None]) -> None:
+        """Take the rule of each column."""
+        self._rules = rules
+        self.is_allowed = None not in rules
+
+    def take(self, buffered: deque[Any], line: int) -> TextRows | None:
+        """Remove the plain lines from the start of the reader's buffer. `line` is the number of the first."""
+        if not self._table.has_no_total():
+            return None
+        assert self._table.converters is not None
+        pattern, cells = self._compiled(*(column.style for column in self._table.converters.regional.values()))
+        matches: list[Any] = []
+        # A long or undecodable line also ends the run.
+        with suppress(TypeError, UnicodeDecodeError):
+            for found in takewhile(bool, map(pattern.fullmatch, map(self._decode, islice(buffered, _MOST_LINES)))):
+                # These may be a rounded code or a formula.
+                if "E+" in (text := found.string) or '="' in text:  # type: ignore[union-attr]
+                    break
+                matches.append(found)
+        if not matches:
+            return None
+        raw = [buffered.popleft() for _ in matches]
+        if not pattern.groups:
+            return TextRows(line, [found.string.rstrip("\r\n") for found in matches], raw)
+        columns = map(_respelled, cells, zip(*(found.groups() for found in matches), strict=True), strict=True)
+        return TextRows(line, list(map(self.delimiter.join, zip(*columns, strict=True))), raw)
+
+    def _compile(self, *styles: str | None) -> tuple[re.Pattern[str], list[_Cell]]:
+        assert self._table.converters is not None
+        cells = [self._cell(name, rule) for name, rule in zip(self._table.names, self._rules, strict=True) if rule]
+        group = "({})" if any(cell.respell for cell in cells) else "(?:{})"
+        delimiter = re.escape(self.delimiter)
+        names = "|".join(map(re.escape, sorted(self._table.first_names)))
+        # The first cell shows whether a line may be blank, a ruler or a repeated header.
+        start = rf'(?!"?+(?:["{delimiter}\ufeff]|[ :]*+[-=_]|(?:{names})["{delimiter}]))'
+        return re.compile(start + delimiter.join(group.format(cell.pattern) for cell in cells) + r"\r?\n"), cells
+
+    def _cell(self, name: str, rule: CellRule) -> _Cell:
+        converters = self._table.converters
+        assert converters is not None
+        kind = converters.kinds[name]
+        style = converters.regional[name].style if name in converters.regional else None
+        if kind.name == "str" and rule.choices is None:
+            bare, quoted = _text(rule, f'[^"{self.delimiter}\\r\\n\\0]'), _text(rule, '(?:[^"\\r\\n\\0]|"")')
+            cell = _Cell("")
+        else:
+            cell = _typed(kind.name, style, rule)
+            bare = quoted = f"(?:{cell.pattern})"
+            if self.delimiter == "," and style == "comma" and kind.name != "int":
+                bare = _NOTHING
+        allows_empty = rule.may_be_empty and (rule.choices is None or kind.is_optional or "" in rule.choices)
+        return cell._replace(pattern=f'{bare}|"{quoted}"' + ('|""|' if allows_empty else ""))
+
+
+def _text(rule: CellRule, character: str) -> str:
+    no_blank = r"(?!\s)" if rule.is_key else ""
+    return f"{no_blank}{_NO_TOTAL}{character}{{1,{rule.length or ''}}}+"
+
+
+def _typed(kind: str, style: str | None, rule: CellRule) -> _Cell:
+    if rule.choices is not None:
+        spelling = "-?[1-9][0-9]{0,17}|0" if kind == "int" else r"\w[-\w .]*"
+        simple = [re.escape(one) for one in sorted(rule.choices) if re.fullmatch(spelling, one)]
+        return _Cell(f"{_NO_TOTAL}(?:{'|'.join(simple) or _NOTHING})")
+    if kind in ("float", "decimal"):
+        return _number(style, rule)
+    if kind in ("day", "datetime"):
+        return _date(style, rule, has_time=kind == "datetime")
+    return _Cell({"int": "-?[0-9]{1,18}+", "bool": "(?ai:true|false|yes|no|[01tfyn])"}.get(kind, _NOTHING))
+
+
+def _number(style: str | None, rule: CellRule) -> _Cell:
+    whole = f"0|[1-9][0-9]{{0,{rule.digits - 1}}}+"
+    # Zeros at the end are not rounded away.
+    decimals = f"(?=[0-9])[0-9]{{0,{rule.decimals}}}+0{{0,6}}+"
+    if style == "point":
+        return _Cell(rf"-?(?:{whole})(?:\.{decimals})?+")
+    if style == "comma":
+        grouped = rf"[1-9][0-9]{{0,2}}+(?:\.[0-9]{{3}}){{0,{rule.digits // 3 - 1}}}+"
+        return _Cell(f"-?(?:{whole}|{grouped})(?:,{decimals})?+", lambda text: text.translate(_FROM_COMMA))
+    return _Cell(f"-?(?:{whole})")
+
+
+def _date(style: str | None, rule: CellRule, *, has_time: bool) -> _Cell:
+    pattern = f"{_YEAR}-{_day('{m}-{d}')}"
+    if has_time:
+        fraction = rf"(?:\.[0-9]{{1,{rule.decimals}}}+)?+" if rule.decimals else ""
+        pattern += f"[T ]{_MINUTES}:[0-5][0-9]{fraction}{_OFFSET if rule.has_zone else ''}"
+    if style not in ("dmy", "mdy"):
+        return _Cell(pattern)
+    order, iso = ("{d}[./]{m}", r"\3-\2-\1") if style == "dmy" else ("{m}[./]{d}", r"\3-\1-\2")
+    time = f" {_MINUTES}(?::[0-5][0-9])?+" if has_time else ""
+    return _Cell(f"{_day(order)}[./]{_YEAR}{time}|{pattern}", partial(_REGIONAL_DATE.sub, iso))
+
+
+def _day(order: str) -> str:
+    return "(?:{})".format("|".join(order.format(m=f"(?:{months})", d=f"(?:{days})") for months, days in _CALENDAR))
+
+
+def _respelled(cell: _Cell, texts: Sequence[str]) -> Sequence[str]:
+    return texts if cell.respell is None else cell.respell("\n".join(texts)).split("\n")

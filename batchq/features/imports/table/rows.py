@@ -1,0 +1,148 @@
+"""The rows of a file for a table. They wait in a temporary file while the database decides which of them run."""
+
+import re
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any, NamedTuple
+
+from batchq.core.handlers.tables import Stage
+from batchq.core.storage.chunks import chunked
+from batchq.errors import ConfigError
+from batchq.features.imports.convert.build import Build
+from batchq.features.imports.open.opener import Input
+from batchq.features.imports.readers.rows import InputRefused, Row, TextRows, Unreadable, UnreadableRow
+from batchq.features.imports.table.pages import Pages
+from batchq.features.imports.table.texts import RowTexts
+
+#: What becomes of a row. A feed has further values, of which those below RUNS also run.
+RUNS, REJECTED, REPLACED = range(10, 13)
+#: Each page is added in a subtransaction, and those should be few.
+_PAGE_BYTES, _PAGE_ROWS = 1 << 20, 5000
+#: Finds the rows that run, together, and each rejected row.
+_NOT_LEFT_OUT = re.compile(b"[\1-%c]+|[%c%c]" % (RUNS, REJECTED, REPLACED))
+
+
+class Entry(NamedTuple):
+    #: The index of its first row in the file.
+    position: int
+    row: Row | UnreadableRow
+    #: For a row that is not text, the values that the table would store.
+    values: dict[str, Any] | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self.row.value) if type(self.row) is TextRows else 1
+
+    def part(self, start: int, end: int) -> Row | UnreadableRow:
+        """Return the rows between these positions."""
+        if type(self.row) is TextRows:
+            return self.row.part(start - self.position, end - self.position)
+        return self.row
+
+
+class TableRows:
+    """Of the rows with one key and different values, all but the last are rejected, because jobs run in any order."""
+
+    def __init__(self, input_: Input, texts: RowTexts, build: Build, resources: ExitStack, *, as_text: bool) -> None:
+        """With `as_text`, the valid rows of a CSV file or a sheet become `TextRows`."""
+        assert input_.layout is not None
+        self._input = input_
+        self._layout = input_.layout
+        self._texts = texts
+        self._build = build
+        self._as_text = as_text and texts.form is not None
+        self._pages: Pages[Entry] = Pages(resources)
+        self._count = 0
+        #: A byte for each row, and the reasons for those that the database has rejected.
+        self._fates = bytearray()
+        self._reasons: dict[int, str] = {}
+        #: The number of rows that `replay` has left out so far.
+        self.left_out = 0
+
+    def read(self) -> None:
+        """Read and check the whole file. Raises InputRefused."""
+        if self._as_text:
+            self._texts.allow_plain_lines()
+        try:
+            for rows in chunked(self._input.opened.rows, _size_of, _PAGE_ROWS, _PAGE_BYTES):
+                self._pages.add(list(map(self._entry, rows)))
+        except Unreadable as error:
+            raise InputRefused(f"{error}. Nothing was enqueued. Export the file again.") from error
+        if self._input.source.change():
+            raise InputRefused("The file changed while it was read. Nothing was enqueued. Import it again.")
+
+    def _entry(self, row: Row | UnreadableRow) -> Entry:
+        values = None
+        if isinstance(row, Row):
+            try:
+                if self._as_text:
+                    row = self._texts.text(row)
+                else:
+                    self._build(row.value)
+                    values = self._texts.values(row)
+            except (ValueError, TypeError, ConfigError) as error:
+                row = UnreadableRow(row.line, str(error), row.raw)
+        entry = Entry(self._count, row, values)
+        self._count += entry.size
+        return entry
+
+    def open_stage(self) -> AbstractContextManager[Stage]:
+        handler = self._input.handler
+        assert handler is not None
+        assert handler.table is not None
+        return handler.table.stage(self._layout, self._texts.names)
+
+    def compare(self, stage: Stage) -> None:
+        """Decide what becomes of each row."""
+        self._fates = bytearray([RUNS]) * self._count
+        self._reasons.clear()
+        for page in self._pages:
+            self._add(stage, page)
+        for positions, differ in stage.repeated():
+            self._resolve_repeated(positions, differ=differ)
+
+    def _add(self, stage: Stage, page: list[Entry]) -> None:
+        lines: list[tuple[int, str]] = []
+        rows = []
+        for position, row, values in page:
+            if type(row) is TextRows:
+                lines += enumerate(row.value, position)
+            elif values is not None:
+                rows.append((position, values))
+            else:
+                self._fates[position] = REJECTED
+        refused = dict(stage.add_rows(rows))
+        if self._texts.form is not None:
+            refused.update(stage.add_lines(lines, self._texts.form))
+        for position in refused:
+            self._fates[position] = REJECTED
+        self._reasons |= refused
+
+    def _resolve_repeated(self, positions: list[int], *, differ: bool) -> None:
+        if differ:
+            for position in positions[:-1]:
+                self._fates[position] = REPLACED
+
+    def _reason_for_repeated(self) -> str:
+        return f"a later row has the same key ({', '.join(self._layout.key)}), and replaces this one"
+
+    def replay(self) -> Iterator[Row | UnreadableRow]:
+        """Yield the rows that run or are rejected, in the order of the file."""
+        expected = 0
+        for page in self._pages:
+            for entry in page:
+                for found in _NOT_LEFT_OUT.finditer(self._fates, entry.position, entry.position + entry.size):
+                    start, end = found.span()
+                    self.left_out += start - expected
+                    expected = end
+                    yield self._with_reason(entry.part(start, end), start)
+        self.left_out += self._count - expected
+
+    def _with_reason(self, row: Row | UnreadableRow, position: int) -> Row | UnreadableRow:
+        if isinstance(row, UnreadableRow) or self._fates[position] <= RUNS:
+            return row
+        return UnreadableRow(row.line, self._reasons.get(position) or self._reason_for_repeated(), row.raw)
+
+
+def _size_of(row: Row | UnreadableRow) -> int:
+    return sum(map(len, row.raw))

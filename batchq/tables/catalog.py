@@ -1,0 +1,149 @@
+"""Reads a table's layout from PostgreSQL's catalog."""
+
+import re
+from typing import Any, NamedTuple
+
+from psycopg import Cursor
+
+from batchq.core.util.json import orjson
+from batchq.tables.columns import Column
+from batchq.tables.layout import Layout, Unusable
+from batchq.tables.models import IS_PASSWORD, Default, Model
+
+#: MERGE came with this release.
+_MIN_VERSION = 150000
+#: `types` follows each column's type through its domains, arrays and ranges.
+_DESCRIPTION = """
+    WITH RECURSIVE columns AS (
+        SELECT attnum, attname, atttypid, atttypmod, attnotnull, attidentity, pg_get_expr(adbin, adrelid) AS expression
+        FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+        WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+    ), types(attnum, depth, id, modifier) AS (
+        SELECT attnum, 0, atttypid, atttypmod FROM columns
+        UNION ALL
+        SELECT attnum, depth + 1, inner_id, greatest(modifier, typtypmod) FROM types, LATERAL (
+            SELECT typtypmod, CASE WHEN typtype = 'd' THEN typbasetype WHEN typcategory = 'A' THEN typelem
+                ELSE (SELECT rngsubtype FROM pg_range WHERE id IN (rngtypid, rngmultitypid)) END AS inner_id
+            FROM pg_type WHERE oid = id OFFSET 0) one
+        WHERE inner_id IS NOT NULL
+    )
+    SELECT json_build_array(
+        (SELECT json_agg(json_build_array(
+            attname, quote_ident(attname), attnotnull, expression,
+            CASE WHEN has_sequence_privilege(counter, 'SELECT, USAGE')
+                THEN pg_sequence_last_value(counter::regclass) IS NOT NULL ELSE counter IS NOT NULL END,
+            CASE WHEN attidentity = '' AND NOT has_sequence_privilege(counter, 'USAGE, UPDATE') THEN counter END,
+            (SELECT json_agg((
+                SELECT json_build_array(typtype, typname, typcategory, format_type(id, modifier), typnotnull,
+                    pg_get_expr(typdefaultbin, 0), array(SELECT enumlabel FROM pg_enum WHERE enumtypid = id))
+                FROM pg_type WHERE oid = id) ORDER BY depth) FROM types WHERE types.attnum = columns.attnum)
+        ) ORDER BY attnum) FROM columns, LATERAL (SELECT coalesce(
+            pg_get_serial_sequence($1::text, attname), substring(expression FROM $$nextval\\('([^']*)'::regclass$$)
+        ) AS counter OFFSET 0) serial),
+        (SELECT json_agg(json_build_array(indisprimary, array(
+            SELECT attname FROM pg_attribute WHERE attrelid = indrelid AND attnum = ANY(indkey[0:indnkeyatts - 1])
+        )) ORDER BY indexrelid) FROM pg_index
+        WHERE indrelid = $1::text::regclass AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL),
+        EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal
+            AND tgrelid IN (SELECT $1::text::regclass UNION SELECT relid FROM pg_partition_tree($1::text::regclass))),
+        array(SELECT one FROM unnest('{INSERT,UPDATE}'::text[]) one WHERE NOT has_any_column_privilege($1::text, one)),
+        has_table_privilege($1::text, 'DELETE'),
+        has_database_privilege(current_database(), 'TEMP'),
+        current_setting('TimeZone')
+    )::text"""
+#: A default that is a literal, with any casts.
+_CONSTANT = re.compile(r"""\(*(?:'(?:[^']|'')*'|[\d.]+|true|false)(?:\)*::[\w ."]+(?:\([\d,]+\))?[\w ]*(?:\[\])?)*""")
+_DJANGO_USER = {"password", "last_login"}
+
+
+class _Type(NamedTuple):
+    kind: str
+    name: str
+    category: str
+    sql: str
+    is_required: bool
+    default: str | None
+    labels: list[str]
+
+
+class _Attribute(NamedTuple):
+    name: str
+    sql: str
+    is_required: bool
+    default: str | None
+    is_numbered: bool
+    #: Its sequence, if the role may not use that.
+    forbidden_sequence: str | None
+    types: list[Any]
+
+
+class Catalog:
+    def __init__(self, model: Model) -> None:
+        self._model = model
+        self._last: tuple[str, Layout] | None = None
+
+    def read(self, cursor: Cursor[Any]) -> Layout:
+        """Return the layout, which no migration can change until the transaction ends. Raises Unusable."""
+        if cursor.connection.info.server_version < _MIN_VERSION:
+            raise Unusable("the handler needs PostgreSQL 15 or later. Upgrade the server, or write a batch handler.")
+        # This takes the lock.
+        cursor.execute(f"SELECT FROM {self._model.sql} LIMIT 0")
+        [(text,)] = cursor.execute(_DESCRIPTION, [self._model.sql]).fetchall()
+        last = self._last
+        if last is None or last[0] != text:
+            last = self._last = text, self._layout(cursor, *orjson.loads(text))
+        return last[1]
+
+    def _layout(self, cursor: Cursor[Any], found: Any, indexes: Any, has_triggers: bool, *rest: Any) -> Layout:
+        lacking, may_delete, may_stage, timezone = rest
+        attributes = list(map(_Attribute._make, found or ()))
+        columns = [self._column(cursor, one, timezone) for one in attributes]
+        withheld = dict(self._model.withheld)
+        if {one.name for one in columns} >= _DJANGO_USER:
+            withheld["password"] = IS_PASSWORD
+        for one in attributes:
+            if (inner := _Type(*one.types[-1])).name == "money" or inner.kind == "c":
+                withheld[one.name] = f"has the type {inner.sql}, whose text depends on the server's settings"
+        lacking += [f"USAGE on {one.forbidden_sequence}" for one in attributes if one.forbidden_sequence]
+        if not may_stage:
+            lacking.append("TEMP on the database")
+        layout = Layout(self._model, columns, withheld, indexes or ())
+        layout.has_triggers = has_triggers
+        layout.lacking_privileges = lacking
+        layout.may_delete = may_delete
+        return layout
+
+    def _column(self, cursor: Cursor[Any], attribute: _Attribute, timezone: str) -> Column:
+        types = list(map(_Type._make, attribute.types))
+        place = next(place for place, one in enumerate(types) if one.kind != "d")
+        domains, stored, element = types[:place], types[place], types[-1]
+        expression = attribute.default or next((one.default for one in domains if one.default), None)
+        labels = frozenset(element.labels) or None
+        return Column(
+            name=attribute.name,
+            sql=attribute.sql,
+            type=stored.sql,
+            base=element.name,
+            element_type=element.sql,
+            is_text=stored.category == "S",
+            is_required=attribute.is_required or any(one.is_required for one in domains),
+            is_numbered=attribute.is_numbered or attribute.name in self._model.numbered,
+            default=self._model.on_insert.get(attribute.name) or _default(cursor, expression, stored),
+            choices=self._model.choices.get(attribute.name, labels),
+            timezone=timezone,
+        )
+
+
+def _default(cursor: Cursor[Any], expression: str | None, stored: _Type) -> Default | None:
+    if expression is None:
+        return None
+    if not _CONSTANT.fullmatch(expression):
+        return Default(expression)
+    # JSON has dates in the ISO form, whatever the session's style.
+    value = (
+        f"to_json({expression})"
+        if stored.category in "D" or "json" in stored.name
+        else f"to_json(({expression})::text)"
+    )
+    [(text,)] = cursor.execute(f"SELECT {value}::text").fetchall()
+    return Default(lambda: orjson.loads(text), is_constant=True)

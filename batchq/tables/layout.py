@@ -1,0 +1,216 @@
+"""A table's columns and key as a handler sees them, and the parts of SQL that its statements share.
+
+In all of them, `t` is the table and `s` has the rows, whose columns are named after the parameters.
+"""
+
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from hashlib import blake2b
+from inspect import Parameter, Signature
+from keyword import iskeyword
+from typing import Any
+from unicodedata import normalize
+
+from psycopg.sql import Literal
+
+from batchq.core.formats.packs import TextFormat
+from batchq.core.handlers.tables import CellRule
+from batchq.tables.columns import Column, as_text
+from batchq.tables.models import Model
+
+#: PostgreSQL would shorten a name of over 63 bytes, and then not find it in the rows.
+_MAX_NAME_BYTES = 63
+_IS_NUMBERED = "gets its values from the application's sequence. To update records by it, make it the handler's key"
+_IS_FIXED = "gets its value from the handler's `where`"
+
+
+class Unusable(Exception):
+    """The table does not fit the handler's options."""
+
+
+class Layout:
+    """See `TableLayout`. Raises Unusable."""
+
+    #: Whether a trigger may discard a row.
+    has_triggers: bool
+    may_delete: bool
+    #: Those that an import needs.
+    lacking_privileges: list[str]
+
+    def __init__(
+        self, model: Model, columns: list[Column], withheld: dict[str, str], indexes: Iterable[tuple[bool, list[str]]]
+    ) -> None:
+        self.sql = model.sql
+        self.all_columns = columns
+        where = model.where or {}
+        if unknown := where.keys() - {one.name for one in columns}:
+            raise Unusable(f"where= names {min(unknown)}, which is not one of its columns.")
+        # A file's ids are not the application's, unless `key` says so.
+        withheld |= {one.name: _IS_NUMBERED for one in columns if one.is_numbered and one.name not in model.key}
+        withheld |= dict.fromkeys(where, _IS_FIXED)
+        #: The columns that rows can have, by parameter.
+        self.columns = _by_parameter(one for one in columns if one.name not in withheld)
+        parameters = {column.name: name for name, column in self.columns.items()}
+        self.aliases: Mapping[str, str] = {
+            name: parameters[column] for name, column in model.attributes.items() if column in parameters
+        }
+        self.withheld: Mapping[str, str] = withheld | {
+            name: withheld[column] for name, column in model.attributes.items() if column in withheld
+        }
+        index = _choose_index(indexes, model.key, parameters, where)
+        self.key = sorted(parameters[name] for name in index if name in parameters)
+        self._cleaners = {name: column.clean for name, column in self.columns.items()}
+
+        fixed = [(one, where[one.name]) for one in columns if one.name in where]
+        #: The values of `where` as SQL, by their columns as SQL.
+        self.fixed = {column.sql: _literal(column, value) for column, value in fixed}
+        tests = {column.name: _has_value(column, value) for column, value in fixed}
+        self.scope = " AND ".join(tests.values()) or "true"
+        same = [f't.{self.columns[name].sql} = s."{name}"' for name in self.key]
+        self.same_key = " AND ".join([*same, *(tests[name] for name in index if name in tests)])
+        # None, True and False are states, which a row restores.
+        owners = [column for column, value in fixed if not isinstance(value, bool | None) and column.name not in index]
+        #: The condition that a record has another owner, or "".
+        self.is_foreign = " OR ".join(f"t.{one.sql} <> {self.fixed[one.sql]}" for one in owners)
+
+    def signature(self) -> Callable[..., None]:
+        def row() -> None: ...
+
+        parameters = []
+        for name, column in self.columns.items():
+            is_key = name in self.key
+            hint = column.annotation
+            # The database judges an empty cell, because an existing record or a trigger may supply the value.
+            if not (is_key or self._keeps_empty_text(name)):
+                hint |= None
+            row.__annotations__[name] = hint
+            default = Parameter.empty if is_key else None
+            parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=hint))
+        vars(row)["__signature__"] = Signature(parameters)
+        return row
+
+    def _keeps_empty_text(self, name: str) -> bool:
+        column = self.columns[name]
+        return column.is_text and column.empty_value == ""
+
+    def clean(self, row: Mapping[str, Any]) -> dict[str, Any]:
+        if unknown := row.keys() - self.columns.keys():
+            name = min(unknown)
+            raise ValueError(f"column {name:.60} {self.withheld.get(name, 'is not in the table')}")
+        for name in self.key:
+            if (value := row.get(name)) is None or not str(value).strip():
+                raise ValueError(f"the key ({', '.join(self.key)}) is empty")
+        cleaned = dict(row)
+        for name, value in row.items():
+            if value is None:
+                cleaned[name] = self._empty_value(name)
+            elif (clean := self._cleaners[name]) is not None:
+                try:
+                    cleaned[name] = clean(value)
+                except ValueError as error:
+                    raise ValueError(f"column {self.columns[name].name}: {error}") from None
+        return cleaned
+
+    def _empty_value(self, name: str) -> object:
+        column = self.columns[name]
+        # Without a default, only an empty cell is text, and JSON's null is not.
+        return None if column.default is None else column.empty_value
+
+    def rule(self, name: str) -> CellRule | None:
+        return self.columns[name].rule(is_key=name in self.key)
+
+    def text_format(self, names: Sequence[str], delimiter: str) -> TextFormat:
+        return TextFormat(list(names), delimiter, list(filter(self._keeps_empty_text, names)), self.stamp(names))
+
+    def stamp(self, names: Collection[str]) -> str:
+        columns = [self.columns[name] for name in sorted(names) if name in self.columns]
+        facts = [(one.name, one.type, one.is_required, one.empty_value, sorted(one.choices or ())) for one in columns]
+        return blake2b(repr([self.key, facts]).encode(), digest_size=8).hexdigest()
+
+    # -- SQL
+
+    def source(self, columns: Mapping[str, Column], *more: str) -> str:
+        """Return the JSON rows of the statement's parameter as `s`. `more` defines further columns."""
+        # JSON comes as text, so that a cell of a CSV file is parsed.
+        read = [f'"{name}" {"text" if one.is_json else one.type}' for name, one in columns.items()]
+        values = [f'"{name}"::{one.type}' for name, one in columns.items()] + [one.split()[0] for one in more]
+        return f"(SELECT {', '.join(values)} FROM json_to_recordset($1::json) AS r({', '.join([*read, *more])})) s"
+
+    def named(self, names: Iterable[str]) -> dict[str, Column]:
+        return {name: self.columns[name] for name in names}
+
+    def takes_computed_default(self, name: str) -> bool:
+        column = self.columns[name]
+        return column.is_required and column.default is not None and not column.default.is_constant
+
+    def updates(self, names: Iterable[str]) -> dict[str, str]:
+        """Return the new value of each column of a record, by parameter."""
+        values = {name: f's."{name}"' for name in names if name not in self.key}
+        for name in filter(self.takes_computed_default, values):
+            # Every import would otherwise replace a record's token, or its time of creation.
+            values[name] = f"coalesce({values[name]}, t.{self.columns[name].sql}::{self.columns[name].type})"
+        return values
+
+    def differs(self, names: Iterable[str]) -> str:
+        """Return the condition that a row would change its record."""
+        new = self.updates(names)
+        old = [f"t.{column.sql}::{column.type}" for column in self.named(new).values()]
+        # The operator compares stored bytes, so it also works for types without equality.
+        return (
+            f"(ROW({', '.join(old)})::record *<> ROW({', '.join(new.values())})::record OR ({self.scope}) IS NOT TRUE)"
+        )
+
+
+def copy_options(form: TextFormat, sql_of: Callable[[str], str]) -> str:
+    """Return the options with which COPY reads the cells as `PackText.rows` does."""
+    options = ["FORMAT csv", f"DELIMITER {Literal(form.delimiter).as_string()}"]
+    nullable = [name for name in form.columns if name not in form.not_null]
+    for option, names in (("FORCE_NULL", nullable), ("FORCE_NOT_NULL", form.not_null)):
+        if names:
+            options.append(f"{option} ({', '.join(map(sql_of, names))})")
+    return ", ".join(options)
+
+
+def _by_parameter(columns: Iterable[Column]) -> dict[str, Column]:
+    found: dict[str, Column] = {}
+    # A column whose name is an identifier keeps it.
+    for column in sorted(columns, key=lambda one: not one.name.isidentifier()):
+        name = re.sub(r"\W+|\A(?=\d)", "_", normalize("NFKC", column.name))
+        name = name.encode()[:_MAX_NAME_BYTES].decode(errors="ignore")
+        while iskeyword(name) or name in found:
+            name += "_"
+        if len(name.encode()) > _MAX_NAME_BYTES or not name.isidentifier():
+            raise Unusable(
+                f"its column {column.name!r} cannot be told from the others, or used as a keyword. Rename it."
+            )
+        found[name] = column
+    return found
+
+
+def _choose_index(
+    indexes: Iterable[tuple[bool, list[str]]], key: list[str], usable: Collection[str], where: Collection[str]
+) -> list[str]:
+    """Return the columns of the unique index by which a row finds its record. `where` can supply some of them."""
+    for is_primary, names in indexes:
+        from_rows = set(names).difference(where)
+        is_chosen = from_rows == set(key).difference(where) if key else is_primary
+        if is_chosen and from_rows and from_rows.issubset(usable):
+            return names
+    raise Unusable(
+        "key= must name the columns of a unique index, by which a row finds its record. "
+        "The default is the primary key, unless the application takes that from a sequence."
+    )
+
+
+def _literal(column: Column, value: object) -> str:
+    if value is None:
+        return "NULL"
+    try:
+        value = value if column.clean is None else column.clean(value)
+    except ValueError as error:
+        raise Unusable(f"where=: column {column.name}: {error}.") from None
+    return Literal(as_text(value)).as_string()
+
+
+def _has_value(column: Column, value: object) -> str:
+    return f"t.{column.sql} IS NULL" if value is None else f"t.{column.sql} = {_literal(column, value)}"

@@ -1,0 +1,147 @@
+"""The statements that change a table. The rows stay text or JSON until PostgreSQL reads them."""
+
+from collections.abc import Collection
+from itertools import groupby
+from typing import Any
+
+from psycopg import Cursor
+
+from batchq.core.formats.packs import PackText
+from batchq.tables.columns import Column, to_json
+from batchq.tables.errors import RowRefused
+from batchq.tables.layout import Layout, copy_options
+from batchq.tables.models import Default, Model
+
+type Row = dict[str, Any]
+
+#: For each foreign key that would delete or change other records, a query that names their table if there is one.
+_CASCADES = """
+    SELECT format('(SELECT %L FROM %s c WHERE %s LIMIT 1)', conrelid::regclass, conrelid::regclass, (
+        SELECT string_agg(format('c.%I = t.%I', c.attname, t.attname), ' AND ') FROM unnest(conkey, confkey) k(c, t)
+        JOIN pg_attribute c ON (c.attrelid, c.attnum) = (conrelid, k.c)
+        JOIN pg_attribute t ON (t.attrelid, t.attnum) = (confrelid, k.t)))
+    FROM pg_constraint WHERE confrelid = $1::text::regclass AND confdeltype IN ('c', 'n', 'd')"""
+
+
+class Writer:
+    """Works within one transaction. Its methods raise RowRefused or an error of psycopg, which must roll that back."""
+
+    def __init__(self, model: Model, layout: Layout, cursor: Cursor[Any]) -> None:
+        self._model = model
+        self._layout = layout
+        self._cursor = cursor
+        self._keys = layout.source(layout.named(layout.key))
+        self._records = f"{layout.sql} t JOIN {self._keys} ON {layout.same_key}"
+
+    def _exists(self, query: str, rows: str) -> bool:
+        return self._cursor.execute(f"SELECT FROM {query} LIMIT 1", [rows]).rowcount > 0
+
+    def copy(self, text: PackText) -> None:
+        """Insert rows that the importer has checked."""
+        layout, form = self._layout, text.form
+        if not self._may_copy(text):
+            raise RowRefused("the rows must be merged")
+        columns = ", ".join(layout.columns[name].sql for name in form.columns)
+        options = copy_options(form, lambda name: layout.columns[name].sql)
+        with self._cursor.copy(f"COPY {layout.sql} ({columns}) FROM STDIN ({options})") as copy:
+            copy.write(text.csv)
+        if self._cursor.rowcount != len(text.lines):
+            raise RowRefused("a trigger has discarded a row")
+
+    def _may_copy(self, text: PackText) -> bool:
+        layout, form = self._layout, text.form
+        if layout.fixed or not layout.columns.keys() >= set(form.columns) or layout.stamp(form.columns) != form.stamp:
+            return False
+        given = layout.named(form.columns).values()
+        if any(one.is_numbered for one in given) or self._model.on_insert.keys() - {one.name for one in given}:
+            return False
+        # A COPY that fails uses up the values of sequences, so a file that only updates should not try it.
+        return not self._exists(self._records, to_json([next(text.rows())]))
+
+    def merge(self, rows: list[Row]) -> None:
+        """Insert or update rows from `Layout.clean`."""
+        layout = self._layout
+        # The rows of a JSON file can have different columns.
+        for names, alike in groupby(rows, dict.keys):
+            last_by_key = {tuple(str(row[name]) for name in layout.key): row for row in alike}
+            self._merge(list(names), list(last_by_key.values()))
+
+    def _merge(self, names: list[str], rows: list[Row]) -> None:
+        layout = self._layout
+        defaults = _Defaults(layout.named(names), rows)
+        inserted, updated = self._inserted(names, defaults), self._updated(names, defaults)
+        data, source = to_json(rows), layout.source(defaults.columns)
+        is_new = f"t.{layout.columns[layout.key[0]].sql} IS NULL"
+        joined = f"{source} LEFT JOIN {layout.sql} t ON {layout.same_key}"
+        if any(layout.columns[name].is_numbered for name in layout.key) and self._exists(
+            f"{joined} WHERE {is_new}", data
+        ):
+            raise RowRefused("no record has this key, and only the table's sequence may choose a new one")
+        changes = f"{layout.differs(names)} AND ({layout.is_foreign or 'false'}) IS NOT TRUE"
+        expected = 0
+        if layout.has_triggers:
+            [(expected,)] = self._cursor.execute(f"SELECT count(*) FROM {joined} WHERE {is_new} OR {changes}", [data])
+        update = f"WHEN MATCHED AND {changes} THEN UPDATE SET {', '.join(map(' = '.join, updated.items()))}"
+        # Unlike ON CONFLICT, this writes no unchanged record, uses up no sequence, and needs no other required column.
+        statement = f"""
+            MERGE INTO {layout.sql} t USING {source} ON {layout.same_key} {update if updated else ""}
+            WHEN NOT MATCHED THEN INSERT ({", ".join(inserted)}) OVERRIDING SYSTEM VALUE
+            VALUES ({", ".join(inserted.values())})"""
+        if self._cursor.execute(statement, [data]).rowcount < expected:
+            raise RowRefused("a trigger has discarded the row")
+        if layout.is_foreign and self._exists(f"{self._records} WHERE {layout.is_foreign}", data):
+            raise RowRefused("the record with this key has other values than `where`, so it has another owner")
+
+    def _inserted(self, names: Collection[str], defaults: _Defaults) -> dict[str, str]:
+        layout, values = self._layout, {}
+        for name, column in layout.named(names).items():
+            values[column.sql] = f's."{name}"'
+            if column.default and layout.takes_computed_default(name) and defaults.is_needed(name):
+                values[column.sql] = f'coalesce(s."{name}", {defaults.sql(column, column.default)})'
+        return self._with_defaults(values | layout.fixed, self._model.on_insert, defaults)
+
+    def _updated(self, names: Collection[str], defaults: _Defaults) -> dict[str, str]:
+        layout = self._layout
+        values = {layout.columns[name].sql: value for name, value in layout.updates(names).items()} | layout.fixed
+        return self._with_defaults(values, self._model.on_update, defaults) if values else {}
+
+    def _with_defaults(
+        self, values: dict[str, str], by_name: dict[str, Default], defaults: _Defaults
+    ) -> dict[str, str]:
+        absent = [one for one in self._layout.all_columns if one.name in by_name and one.sql not in values]
+        return values | {one.sql: defaults.sql(one, by_name[one.name]) for one in absent}
+
+    def delete(self, keys: list[Row]) -> None:
+        layout, cursor, data = self._layout, self._cursor, to_json(keys)
+        referrers = [query for (query,) in cursor.execute(_CASCADES, [layout.sql]).fetchall()]
+        chosen = f"{self._records} WHERE {layout.scope}"
+        if referrers:
+            # A DELETE that waits for the application's transaction would not see the references that this adds.
+            cursor.execute(f"SELECT FROM {chosen} FOR UPDATE OF t", [data])
+        statement = f"""
+            DELETE FROM {layout.sql} t USING {self._keys} WHERE {layout.same_key} AND {layout.scope}
+            RETURNING coalesce({", ".join([*referrers, "NULL"])})"""
+        if tables := [name for (name,) in cursor.execute(statement, [data]) if name]:
+            raise RowRefused(f"the record is not removed, because records in {tables[0]} refer to it")
+        if self._exists(chosen, data):
+            raise RowRefused("the record is not removed, because a trigger or a policy has kept it")
+
+
+class _Defaults:
+    """Adds the defaults that Python computes to the rows of one statement, as further columns."""
+
+    def __init__(self, columns: dict[str, Column], rows: list[Row]) -> None:
+        self.columns = columns
+        self._rows = rows
+
+    def is_needed(self, name: str) -> bool:
+        return any(row[name] is None for row in self._rows)
+
+    def sql(self, column: Column, default: Default) -> str:
+        if isinstance(default.source, str):
+            return default.source
+        name = f"#{len(self.columns)}"
+        self.columns[name] = column
+        for row in self._rows:
+            row[name] = column.default_value(default.source)
+        return f's."{name}"'

@@ -1,0 +1,113 @@
+"""A Django project in Chicago, with its tests. `test_django` runs it, with a database in the PG variables."""
+
+import os
+import tempfile
+import unittest
+import warnings
+from datetime import UTC, datetime
+from pathlib import Path
+
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connection, models, transaction
+from django.test import TestCase
+
+from batchq import App, tables
+from batchq.errors import ConfigError
+
+NOON = datetime(2027, 1, 31, 12, tzinfo=UTC)
+settings.configure(
+    DATABASES={
+        "default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]},
+    },
+    TIME_ZONE="America/Chicago",
+    INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth"],
+    SECRET_KEY="test",
+)
+django.setup()
+
+from django.contrib.auth.models import User  # noqa: E402
+
+
+class Reversed(models.TextField):
+    def get_prep_value(self, value):
+        return value and value[::-1]
+
+
+class Category(models.Model):
+    class Meta:
+        app_label = "shop"
+
+
+class Product(models.Model):
+    sku = models.CharField(max_length=10, unique=True, db_column="code")
+    status = models.CharField(max_length=10, choices=[("a", "Active"), ("d", "Draft")], default="d")
+    stock = models.IntegerField(default=3)
+    note = models.TextField(blank=True)
+    image = models.BinaryField(default=b"")
+    labels = models.JSONField(default=list)
+    secret = Reversed(default="abc")
+    category = models.ForeignKey(Category, models.PROTECT, null=True)
+    since = models.DateTimeField(null=True)
+    changed = models.DateTimeField(auto_now=True)
+
+    class Meta:
+        app_label = "shop"
+
+
+def load(table, text, key):
+    app = App()
+    with tempfile.TemporaryDirectory() as folder, app.testing() as jobs, warnings.catch_warnings(action="ignore"):
+        (path := Path(folder, "rows.csv")).write_text(text)
+        with app.immediately():
+            imported = app.import_file(path, tables.register(app, table, key=key))
+        jobs.run_pending()
+        return [row[1] for row in imported.failed().rows]
+
+
+class Loading(TestCase):
+    def test_defaults_choices_and_attribute_names(self):
+        category = Category.objects.create()
+        failed = load(Product, f"sku,status,stock,category\ntea,,,{category.id}\njam,Active,1,\nrye,a,1,777\n", "sku")
+        assert "expected one of ['a', 'd']" in failed[0]
+        assert "foreign key" in failed[1]
+        tea = Product.objects.get()
+        assert (tea.status, tea.stock, tea.category, tea.note) == ("d", 3, category, "")
+        assert (bytes(tea.image), tea.labels, tea.secret) == (b"", [], "cba")
+
+    def test_only_a_changed_record_gets_a_new_time(self):
+        load(Product, "sku,stock\ntea,1\njam,1\n", "sku")
+        before = dict(Product.objects.values_list("sku", "changed"))
+        load(Product, "sku,stock\ntea,2\njam,1\n", "sku")
+        assert [one.sku for one in Product.objects.all() if one.changed != before[one.sku]] == ["tea"]
+
+    def test_times_are_in_the_projects_zone_which_the_session_does_not_keep(self):
+        assert load(Product, "sku,since\ntea,2027-01-31 06:00\n", "sku") == []
+        assert Product.objects.get().since == NOON
+
+    def test_no_file_sets_a_password_or_an_id(self):
+        User.objects.create(username="admin")
+        for table in (User, "auth_user"):
+            with self.assertRaisesRegex(ConfigError, "hashes of Django's passwords"):  # noqa: PT027
+                load(table, "username,Password\nadmin,plain\n", "username")
+        with self.assertRaisesRegex(ConfigError, "from a sequence"):  # noqa: PT027
+            load(User, "id,username\n1,visitor\n", ())
+        assert load(User, "username\nvisitor\n", "username") == []
+        assert not User.objects.get(username="visitor").has_usable_password()
+
+
+class OwnTransaction(unittest.TestCase):
+    def test_rollback_of_a_transaction_that_has_sent_nothing_yet(self):
+        with transaction.atomic():
+            assert load(Product, "sku\noat\n", "sku") == []
+            transaction.set_rollback(True)
+        assert not Product.objects.exists()
+
+
+if __name__ == "__main__":
+    call_command("migrate", verbosity=0)
+    with connection.schema_editor() as editor:
+        editor.create_model(Category)
+        editor.create_model(Product)
+    unittest.main()

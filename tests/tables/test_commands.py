@@ -1,0 +1,123 @@
+"""The command line and real workers, on each store."""
+
+from unittest.mock import patch
+
+import pytest
+
+from batchq import App, tables
+from batchq.errors import ConfigError
+from batchq.features.imports.send.run import ChunkSender
+from tests.support.dependencies import unavailable
+from tests.support.postgres import behind_pgbouncer, find_pgbouncer
+
+TABLE = "CREATE TABLE orders (number int PRIMARY KEY, total numeric(9,2) CHECK (total >= 0), weight float8, day date)"
+APP = "from batchq import App, tables\napp = App()\ntables.register(app, 'orders', {!r})\n"
+IMPORT = ("--job", "orders", "--app", "shop:app")
+#: Kills the worker in its first pack, and then lists the size of each call.
+CRASH = """
+import os, pathlib
+from batchq.tables.writer import Writer
+copy = Writer.copy
+def crash_once(self, text):
+    copy(self, text)
+    if not os.path.exists("crashed"):
+        pathlib.Path("crashed").touch()
+        os.kill(os.getpid(), 9)
+Writer.copy, Writer.merge = crash_once, None
+"""
+
+
+def work(place):
+    done = place.run("start", "shop:app", "-n", "1", "--burst")
+    assert done.code in (0, 1), done
+
+
+def test_german_file_is_loaded_and_corrected_behind_pgbouncer(place, postgres):
+    if find_pgbouncer() is None:
+        unavailable("PgBouncer is not installed")
+    postgres.execute(TABLE)
+    rows = {n: f"{n};1.234,50;0,125;31.01.2027" for n in range(30)} | {7: "7;-4,10;1.000,5;01.02.2027", 9: "9;many;;"}
+    place.write("orders.csv", "Number;Total;Weight;Day\n" + "\n".join(rows.values()) + "\n")
+    with behind_pgbouncer(postgres) as pooled:
+        place.write("shop.py", APP.format(pooled.url))
+        advice = place.imported("orders.csv", *IMPORT)["err"]
+        work(place)
+        place.run("import", "orders.csv", *IMPORT, "--follow", "--failed", "failed.csv")
+        failed = (place.folder / "failed.csv").read_text()
+        assert "orders_total_check" in failed
+        place.write("failed.csv", failed.replace('"-4,10"', '"4,10"').replace('"many"', '"3"'))
+        assert place.imported("failed.csv", *IMPORT)["enqueued"] == 2
+        work(place)
+    assert "give the table's column the type text" in advice
+    assert "validator" not in advice
+    assert postgres.execute(
+        "SELECT total::text, weight, day::text, count(*) FROM orders GROUP BY 1, 2, 3 ORDER BY 1"
+    ) == [
+        ("1234.50", 0.125, "2027-01-31", 28),
+        ("3.00", None, None, 1),
+        ("4.10", 1000.5, "2027-02-01", 1),
+    ]
+
+
+def test_pack_of_a_killed_worker_runs_whole_again(place, postgres):
+    postgres.execute(TABLE)
+    place.write("shop.py", APP.format(postgres.url) + CRASH)
+    place.write("orders.csv", "number,total\n1,1\n2,2\n")
+    place.imported("orders.csv", *IMPORT)
+    work(place)
+    done = place.run("start", "shop:app", "-n", "1", "--burst")
+    assert postgres.execute("SELECT count(*) FROM orders") == [(2,)], done
+    assert place.store.stats("orders").totals["enqueued"] == 1
+
+
+def test_check_reports_a_missing_table_and_key(spool, postgres):
+    spool.write("shop.py", APP.format(postgres.url))
+    assert 'relation "orders" does not exist' in spool.run("check", "shop:app", "--json", X="1").out.replace('\\"', '"')
+    postgres.execute("CREATE TABLE orders (number int)")
+    assert "Warning: table orders: key= must name" in spool.run("check", "shop:app", X="1").out
+
+
+@pytest.fixture
+def send(spool, postgres):
+    """Import a text from the same path, and return the counts."""
+    postgres.execute(TABLE)
+    spool.write("shop.py", APP.format(postgres.url))
+    with App(spool.url, prefix=spool.prefix) as app:
+        orders = tables.register(app, "orders", postgres.url)
+
+        def send(text):
+            path = spool.folder / spool.write("orders.csv", "number,total\n" + text)
+            counts = app.import_file(path, orders, state_dir=spool.folder / "state").summary.counts
+            return counts.earlier, counts.enqueued, counts.rejected
+
+        yield send
+
+
+def interrupted_after_one_pack():
+    def interrupt(self, *args, send_pack=ChunkSender.send_pack):
+        if self.counts.chunks == 1:
+            raise KeyboardInterrupt
+        send_pack(self, *args)
+
+    return patch.object(ChunkSender, "send_pack", interrupt)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_import_resumes_only_while_the_columns_accept_the_same_rows(send, spool, postgres):
+    text = "".join(f"{n},{'0.125' if n == 50 else '1.50'}\n" for n in range(2500))
+    with interrupted_after_one_pack(), pytest.raises(KeyboardInterrupt):
+        send(text)
+    postgres.execute("ALTER TABLE orders ALTER total TYPE numeric(9,3)")
+    with pytest.raises(ConfigError, match=r"interrupted, and the options have changed \(table\)"):
+        send(text)
+    postgres.execute("ALTER TABLE orders ALTER total TYPE numeric(9,2), ADD other text")
+    assert send(text) == (2000, 499, 1)
+    assert send(text.replace("0.125", "7"))[1:] == (1, 0)
+    work(spool)
+    assert postgres.execute("SELECT count(*), max(total) FROM orders") == [(2500, 7)]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_correction_in_the_file_does_not_let_an_earlier_row_win(send):
+    assert send("1,many\n2,2\n1,5\n") == (0, 2, 1)
+    assert send("1,7\n2,2\n1,5\n")[1:] == (0, 1)

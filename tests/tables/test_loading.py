@@ -1,0 +1,237 @@
+"""Which records a file changes, and what happens if the database refuses or is away."""
+
+import io
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from batchq import App, tables
+from batchq.errors import ConfigError
+from batchq.tables.writer import Writer
+from tests.support.dependencies import require
+from tests.tables.shop import reasons
+
+PRODUCTS = """
+    CREATE TABLE products (id serial PRIMARY KEY, sku text NOT NULL UNIQUE, name text NOT NULL, price numeric);
+    INSERT INTO products (sku, name, price) VALUES ('a', 'Secret tea', 1), ('b', 'Jam', 2)
+"""
+
+
+def numbered(count, header="k,v"):
+    return header + "\n" + "".join(f"{n},{n}\n" for n in range(count))
+
+
+@pytest.fixture
+def pairs(shop):
+    shop.sql("CREATE TABLE t (k int PRIMARY KEY, v int CHECK (v >= 0))")
+    return shop.register("t")
+
+
+def test_only_the_files_columns_of_differing_records_are_written(shop):
+    shop.sql(PRODUCTS)
+    version = shop.value("SELECT xmin::text FROM products WHERE sku = 'b'")
+    failed = shop.load(shop.register("products", key="sku"), "sku,price\na,7\nb,2\nc,4\n ,9\n")
+    assert shop.sql("TABLE products ORDER BY id") == [(1, "a", "Secret tea", 7), (2, "b", "Jam", 2)]
+    assert shop.value("SELECT xmin::text FROM products WHERE sku = 'b'") == version
+    assert 'null value in column "name"' in failed[4]
+    assert "the key (sku) is empty" in failed[5]
+
+
+def test_reason_does_not_quote_the_stored_record(shop):
+    shop.sql(f"{PRODUCTS}; ALTER TABLE products ADD CHECK (price > 0)")
+    failed = shop.load(shop.register("products", key="sku"), "sku,price\na,0\n")
+    assert "products_price_check" in failed[2]
+    assert "Secret" not in str([failed, [job.errors for job in shop.app.jobs(state="dead")]])
+
+
+@pytest.mark.parametrize(
+    ("table", "key", "text", "options", "reason"),
+    [
+        ("products", "", "id,name\n1,x\n", {}, "unless the application takes that from a sequence"),
+        ("products", "sku", "id,sku\n9,a\n", {}, "column id gets its values from the application's sequence"),
+        ("products", "name", "name\nJam\n", {}, "unique index"),
+        ("products", "sku", "name,colour\nx,y\n", {}, r"Unknown columns: colour\. Missing columns: sku\."),
+        ("products", "sku", "sku,price\na,1\n", {"types": "price:int"}, "gives the types"),
+        ("products", "sku", "a,1\n", {"header": False}, "needs the names"),
+        ("absent", "sku", "sku\na\n", {}, "does not exist. Create it"),
+    ],
+)
+def test_file_that_does_not_fit_is_refused(shop, table, key, text, options, reason):
+    shop.sql(PRODUCTS)
+    with pytest.raises(ConfigError, match=reason):
+        shop.send(shop.register(table, key=key or ()), text, **options)
+    assert list(shop.app.jobs()) == []
+
+
+def test_key_from_a_used_sequence_only_updates(shop):
+    shop.sql(PRODUCTS)
+    failed = shop.load(shop.register("products", key="id"), "id,sku,name\n3,c,New\n2,b,Edited\n")
+    assert "only the table's sequence" in failed[2]
+    assert shop.sql("SELECT id, name FROM products ORDER BY id") == [(1, "Secret tea"), (2, "Edited")]
+    assert shop.value("SELECT nextval('products_id_seq')") == 3
+
+
+def test_ids_from_a_file_leave_an_unused_sequence_alone(shop):
+    shop.sql("CREATE TABLE t (k int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, v int)")
+    assert shop.load("t", numbered(3)) == shop.load("t", numbered(5)) == {}
+    assert shop.sql("SELECT count(*), (SELECT is_called FROM t_k_seq) FROM t") == [(5, False)]
+
+
+def test_sequence_that_the_column_does_not_own_counts_too(shop):
+    shop.sql("CREATE SEQUENCE s; CREATE TABLE t (k int DEFAULT nextval('s') PRIMARY KEY); INSERT INTO t DEFAULT VALUES")
+    with pytest.raises(ConfigError, match="from a sequence"):
+        shop.send(shop.register("t"), "k\n1\n")
+
+
+@pytest.mark.parametrize("options", [{}, {"only_changed": True}, {"dry_run": True}])
+def test_earlier_of_two_rows_with_one_key_is_rejected_even_in_another_pack(shop, pairs, options):
+    imported = shop.send(pairs, numbered(2100) + "007,1\n2099,2099\n", **options)
+    assert imported.summary.counts.rejected == 1
+    shop.jobs.run_pending()
+    if "dry_run" in options:
+        assert shop.sql("TABLE t") == []
+    else:
+        assert "a later row has the same key (k)" in reasons(imported)[9]
+        assert shop.sql("SELECT count(*), min(v) FILTER (WHERE k = 7) FROM t") == [(2100, 1)]
+
+
+def test_database_decides_which_keys_are_equal(shop):
+    shop.sql("CREATE TABLE t (k uuid PRIMARY KEY, v int)")
+    key = "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"
+    assert list(shop.load("t", f'{{"k": "{key}", "v": 1}}\n{{"k": "{key.upper()}", "v": 2}}\n', "ndjson")) == [1]
+    assert shop.value("SELECT v FROM t") == 2
+
+
+def test_clean_packs_are_copied_although_cells_were_rejected(shop, monkeypatch):
+    shop.sql("CREATE TYPE e AS ENUM ('x'); CREATE TABLE t (k int PRIMARY KEY, v numeric(6,1), w e, n text NOT NULL)")
+    monkeypatch.setattr(Writer, "merge", None)
+    rows = "".join(f"{n},1.{5 if n != 30 else 55},{'x' if n != 40 else 'y'},\n" for n in range(50))
+    assert list(shop.load("t", "k,v,w,n\n" + rows)) == [32, 42]
+    assert shop.value("SELECT count(*) FROM t") == 48
+
+
+def test_sheet_is_loaded(shop, pairs):
+    require("xlsxwriter")
+    import xlsxwriter
+
+    with xlsxwriter.Workbook(data := io.BytesIO(), {"in_memory": True}) as book:
+        sheet = book.add_worksheet()
+        for number, row in enumerate([("k", "v"), (1, 2), (2, -1), (3, 1.5), (4, None)]):
+            sheet.write_row(number, 0, row)
+    assert list(shop.load(pairs, data.getvalue(), "xlsx")) == [3, 4]
+    assert shop.sql("TABLE t ORDER BY k") == [(1, 2), (4, None)]
+
+
+@pytest.mark.parametrize(
+    ("action", "reason"),
+    [
+        ("RETURN NULL", "a trigger has discarded the row"),
+        ("RAISE 'not this' USING ERRCODE = 'insufficient_privilege'", "not this"),
+        ("RAISE 'not this' USING ERRCODE = 'disk_full'", "not this"),
+    ],
+)
+def test_row_that_a_trigger_stops_is_dead(shop, pairs, action, reason):
+    shop.sql(f"""
+        CREATE FUNCTION stop() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {action}; END $$;
+        CREATE TRIGGER stop BEFORE INSERT OR UPDATE ON t FOR EACH ROW WHEN (NEW.v = 2) EXECUTE FUNCTION stop()
+    """)
+    assert reason in shop.load(pairs, numbered(4))[4]
+    assert list(shop.load(pairs, "k,v\n0,0\n1,2\n3,4\n")) == [3]
+    assert shop.sql("TABLE t ORDER BY k") == [(0, 0), (1, 1), (3, 4)]
+
+
+@pytest.fixture
+def clerk(shop, pairs, prefix):
+    """A handler whose role has no privileges yet."""
+    shop.sql(f"CREATE ROLE {prefix} LOGIN")
+    return tables.register(shop.app, "t", shop.database.url.replace("postgres@", f"{prefix}@"), where={})
+
+
+def test_row_that_a_policy_forbids_is_dead(shop, clerk, prefix):
+    shop.sql(f"GRANT ALL ON t TO {prefix}; ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON t USING (v < 2)")
+    assert "row-level security" in shop.load(clerk, numbered(3))[4]
+    assert len(list(shop.app.jobs(state="dead"))) == 1
+    assert shop.value("SELECT count(*) FROM t") == 2
+
+
+def test_missing_privileges_are_named(shop, clerk, prefix):
+    problems = clerk.spec.table.problems
+    assert problems() == ["table t: permission denied for table t"]
+    shop.sql(f"GRANT SELECT, INSERT ON t TO {prefix}; REVOKE TEMP ON DATABASE {prefix} FROM PUBLIC")
+    assert "lacks these privileges: UPDATE, TEMP on the database" in problems()[0]
+    shop.sql(f"GRANT UPDATE ON t TO {prefix}; GRANT TEMP ON DATABASE {prefix} TO {prefix}")
+    assert "DELETE" in problems()[0]
+    shop.sql(f"GRANT DELETE ON t TO {prefix}")
+    assert problems() == []
+
+
+@pytest.mark.parametrize("suffix", ["csv", "ndjson"])
+def test_outage_keeps_rows_in_their_pack_and_uses_no_attempt(shop, pairs, postgres_server, suffix):
+    text = numbered(20) if suffix == "csv" else "".join(f'{{"k": {n}}}\n' for n in range(20))
+    imported = shop.send(pairs, text, suffix, max_attempts=1)
+    for change, undo in (
+        ("ALLOW_CONNECTIONS false", "ALLOW_CONNECTIONS true"),
+        ("SET default_transaction_read_only = on", "RESET ALL"),
+    ):
+        postgres_server.execute(f"ALTER DATABASE {shop.database.name} {change}")
+        shop.jobs.run_for("30s")
+        assert len(list(shop.app.jobs(state="delayed"))) == 1
+        postgres_server.execute(f"ALTER DATABASE {shop.database.name} {undo}")
+    shop.jobs.run_for("30s")
+    assert imported.progress().completed == shop.value("SELECT count(*) FROM t") == 20
+
+
+def test_cancelled_statement_splits_its_pack(shop, pairs):
+    shop.sql("""
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF (SELECT count(*) FROM added) > 2 THEN PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(60); END IF;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER slow AFTER INSERT ON t REFERENCING NEW TABLE AS added EXECUTE FUNCTION slow()
+    """)
+    assert shop.load(pairs, numbered(8)) == {}
+    assert shop.value("SELECT count(*) FROM t") == 8
+
+
+def test_where_gives_its_values_and_spares_the_records_of_others(shop):
+    shop.sql("""CREATE TABLE t (k int PRIMARY KEY, v int, owner text, gone date);
+        INSERT INTO t VALUES (0, 9, 'other', NULL), (1, 9, NULL, NULL), (2, 2, 'acme', '2027-01-01')""")
+    acme = shop.register("t", where={"owner": "acme", "gone": None})
+    assert "another owner" in shop.load(acme, numbered(4))[2]
+    acme.delete.enqueue(k=0)
+    acme.delete.enqueue(k=3)
+    unowned = shop.register("t").delete.enqueue(k=0)
+    shop.jobs.run_pending()
+    assert unowned.status() == "dead"
+    assert shop.sql("TABLE t ORDER BY k") == [(0, 9, "other", None), (1, 1, "acme", None), (2, 2, "acme", None)]
+
+
+def test_threads_can_import_at_once(spool, postgres):
+    postgres.execute("CREATE TABLE t (k int PRIMARY KEY, v int)")
+    with App(spool.url) as app, ThreadPoolExecutor(4) as threads:
+        handler = tables.register(app, "t", postgres.url)
+        paths = [spool.folder / spool.write(f"{n}.csv", f"k,v\n{n},1\n") for n in range(8)]
+        imports = threads.map(lambda path: app.import_file(path, handler, state_dir=spool.folder / "state"), paths)
+        assert [one.summary.counts.enqueued for one in imports] == [1] * 8
+
+
+@pytest.mark.parametrize(
+    ("table", "url", "reason"),
+    [
+        ("t", "sqlite:///shop.db", "write a batch handler"),
+        ("t", "postgresql://me:100%hidden@127.0.0.1/shop", "write % as %25"),
+        ("t; DROP TABLE t", None, "a table's name"),
+    ],
+)
+def test_registration_refuses_without_connecting(table, url, reason):
+    require("psycopg")
+    with pytest.raises(ConfigError, match=reason) as caught:
+        tables.register(App(), table, url)
+    assert "hidden" not in str(caught.value)
+
+
+def test_missing_driver_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "psycopg", None)
+    with pytest.raises(ConfigError, match="extra `postgres`"):
+        tables.register(App(), "t")

@@ -1,0 +1,75 @@
+"""What a SQLAlchemy model adds to its table."""
+
+import enum
+import uuid
+from datetime import datetime
+
+import pytest
+
+from batchq.errors import ConfigError
+from tests.support.dependencies import require
+
+require("sqlalchemy")
+
+from sqlalchemy import JSON, PickleType, create_engine, func, select  # noqa: E402
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column  # noqa: E402
+from sqlalchemy.pool import NullPool  # noqa: E402
+
+State = enum.Enum("State", {"OPEN": "open", "PAID": "paid"})
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "order"
+    number: Mapped[str] = mapped_column("order_no", primary_key=True)
+    customer: Mapped[str] = mapped_column("cust")
+    state: Mapped[State] = mapped_column(default=State.OPEN)
+    token: Mapped[uuid.UUID] = mapped_column(default=uuid.uuid4, unique=True)
+    label: Mapped[str] = mapped_column(JSON, default="none")
+    created: Mapped[datetime] = mapped_column(default=func.now())
+    changed: Mapped[datetime | None] = mapped_column(onupdate=datetime.now)
+    pickled: Mapped[object | None] = mapped_column(PickleType)
+
+
+class Slug(Base):
+    __tablename__ = "slugs"
+    name: Mapped[str] = mapped_column(primary_key=True)
+    slug: Mapped[str] = mapped_column(default=lambda context: context.get_current_parameters()["name"])
+
+
+class Versioned(Base):
+    __tablename__ = "versioned"
+    name: Mapped[str] = mapped_column(primary_key=True)
+    version: Mapped[int] = mapped_column()
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
+
+
+@pytest.fixture
+def engine(postgres):
+    Base.metadata.create_all(engine := create_engine(postgres.url, poolclass=NullPool))
+    return engine
+
+
+def test_model_reads_what_was_loaded_by_its_attribute_names(shop, engine):
+    orders = shop.register(Order, key="number")
+    assert list(shop.load(orders, "Number,Customer,State\na,Ann,\nb,Bo,PAID\nc,Cy,paid\n")) == [4]
+    assert shop.load(orders, "order_no,cust\na,Ann\nb,Di\n") == {}
+    with Session(engine) as session:
+        found = session.scalars(select(Order).order_by(Order.number))
+        assert [(one.customer, one.state, one.label, bool(one.changed)) for one in found] == [
+            ("Ann", State.OPEN, "none", False),
+            ("Di", State.PAID, "none", True),
+        ]
+
+
+def test_what_needs_sqlalchemy_itself_is_refused(shop, engine):
+    with pytest.raises(ConfigError, match="version counter"):
+        shop.register(Versioned)
+    with pytest.raises(ConfigError, match="pickled has a class that only"):
+        shop.send(shop.register(Order), "number,pickled\na,x\n")
+    slugs = shop.register(Slug)
+    assert "needs SQLAlchemy's context" in shop.load(slugs, "name\na\n")[2]
+    assert shop.load(slugs, "name,slug\na,b\n") == {}
