@@ -9,9 +9,12 @@ from random import Random
 import pytest
 
 from batchq import App
+from batchq.core.storage.gates import LimiterSpec
+from batchq.job import Completed
 from batchq.stores.redis.scripts import Keys
+from tests.contract.admissions import claim_and_admit
 from tests.stores.redis.random_host import QUEUES, Host
-from tests.support.operations import register_worker, take
+from tests.support.operations import Q, put, register_worker, take
 from tests.support.seeds import asked_seeds, limits_each_seed, time_limit
 from tests.support.servers import flavours
 from tests.support.topology import Watched
@@ -85,3 +88,23 @@ def test_no_wakeup_is_lost_across_a_sentinel_failover(request, flavour, prefix, 
     watched.primary.kill()
     watched.until_promoted()
     check_random_calls(watched.replica.client, prefix, hosts)
+
+
+@pytest.mark.parametrize(("want", "notifications"), [(0, 1), (1, 1), (2, 0)])
+def test_woken_jobs_are_announced_unless_the_same_exchange_claims_them(redis_server, prefix, want, notifications):
+    """A worker that is waiting would take the notification before the claim could remove it."""
+    client = redis_server.client
+    with App(redis_server.url, prefix=prefix, fallback=False) as app:
+        register_worker(app.store)
+        put(app.store, *"abcd")
+        outcomes = [Completed(claim) for claim in claim_and_admit(app.store, LimiterSpec("two", limit=2))]
+        # The first call loads the script, so that it cannot run after the claim.
+        app.store.exchange(Q, "w1", [Completed(outcomes[0].claim._replace(token=99))], 0, 2)
+        client.delete(Keys(prefix).of(Q, "wake"))
+        before = pushes(client)
+        assert len(app.store.exchange(Q, "w1", outcomes, want, 0).claimed.claims) == want
+        assert pushes(client) - before == notifications
+
+
+def pushes(client):
+    return client.info("commandstats")["cmdstat_rpush"]["calls"]
