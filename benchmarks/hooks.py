@@ -39,8 +39,13 @@ async def event(body: str, headers: dict[str, str]) -> None:
 RESPONSES = {status: f"HTTP/1.1 {status} X\r\ncontent-length: 2\r\n\r\nok".encode() for status in (200, 503)}
 
 
-def receive(sockets: list[socket.socket], latencies_s: Sequence[float | None], errors: float, delivered: Any) -> None:
-    """Answer POST /N after the Nth latency, some with 503, and count the others. None means always 503, at once."""
+def receive(
+    sockets: list[socket.socket], latencies_s: Sequence[float | None], errors: float, delivered: Any, spread: float
+) -> None:
+    """Answer POST /N after the Nth latency, some with 503, and count the others. None means always 503, at once.
+
+    Each answer takes up to the share `spread` more or less time.
+    """
     rng = random.Random(1)
 
     class Connection(asyncio.Protocol):
@@ -57,7 +62,8 @@ def receive(sockets: list[socket.socket], latencies_s: Sequence[float | None], e
             if blank and len(body) >= int(head.lower().partition(b"content-length: ")[2].partition(b"\r")[0]):
                 self.request = b""
                 endpoint = int(head.split(b" ", 2)[1][1:])
-                loop.call_later(latencies_s[endpoint] or 0, self.respond, endpoint)
+                latency_s = (latencies_s[endpoint] or 0) * random.uniform(1 - spread, 1 + spread)
+                loop.call_later(latency_s, self.respond, endpoint)
 
         def respond(self, endpoint: int) -> None:
             failed = latencies_s[endpoint] is None or rng.random() < errors

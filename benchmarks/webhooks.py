@@ -102,13 +102,21 @@ class Run(NamedTuple):
 
 @contextmanager
 def receiver(
-    good: int, *, slow: int = 0, dead: int = 0, shared: bool = False, slow_s: float = SLOW_S, errors: float = ERRORS
+    good: int,
+    *,
+    slow: int = 0,
+    dead: int = 0,
+    shared: bool = False,
+    slow_s: float = SLOW_S,
+    errors: float = ERRORS,
+    latency_s: float = LATENCY_S,
+    spread: float = 0.0,
 ) -> Iterator[Hosts]:
     sockets = [socket.create_server(("127.0.0.1", 0), backlog=512) for _ in range(1 if shared else good + slow)]
     context = multiprocessing.get_context("fork")
-    latencies = [LATENCY_S] * good + [slow_s] * slow + [None] * dead
+    latencies = [latency_s] * good + [slow_s] * slow + [None] * dead
     delivered = context.Array("Q", len(latencies), lock=False)
-    process = context.Process(target=hooks.receive, args=(sockets, latencies, errors, delivered), daemon=True)
+    process = context.Process(target=hooks.receive, args=(sockets, latencies, errors, delivered, spread), daemon=True)
     process.start()
     # A bound socket that does not listen reserves its port and refuses connections.
     closed = [socket.socket() for _ in range(dead)]

@@ -37,6 +37,7 @@ NAMES = (
     "transactions",
     "typed",
     "unique",
+    "webhook_cost",
     "webhooks",
     "workflows",
 )
