@@ -1,4 +1,17 @@
 # A Deployment of worker pools. See docs/deploy.md.
+#
+# A feed keeps the keys of its records in a folder that every pod must share, and that must outlast the pods. If your
+# app has one, remove each "## " below, and pass state_dir="/var/lib/feeds" to app.feed. See docs/feeds.md.
+## apiVersion: v1
+## kind: PersistentVolumeClaim
+## metadata:
+##   name: batchq-feeds
+## spec:
+##   # Choose a storage class that has this mode and supports file locks.
+##   accessModes: [ReadWriteMany]
+##   resources:
+##     requests: {storage: 5Gi}
+## ---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -23,6 +36,7 @@ spec:
       securityContext:
         runAsNonRoot: true
         seccompProfile: {type: RuntimeDefault}
+        ## fsGroup: 10001
       containers:
         - name: worker
           image: registry.example.org/app:1
@@ -67,7 +81,9 @@ spec:
           volumeMounts:
             - {name: run, mountPath: /run/batchq}
             - {name: tmp, mountPath: /tmp}
+            ## - {name: feeds, mountPath: /var/lib/feeds}
       volumes:
         # Survives container restarts, so that the next master can recover a killed master's jobs.
         - {name: run, emptyDir: {}}
         - {name: tmp, emptyDir: {}}
+        ## - {name: feeds, persistentVolumeClaim: {claimName: batchq-feeds}}

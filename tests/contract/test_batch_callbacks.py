@@ -259,3 +259,15 @@ def test_every_batch_that_ends_in_one_exchange_gets_its_callback(store: Store) -
     assert ResultCode.STALE not in reply.codes
     assert sorted(listed(store, State.PENDING)) == ["x.complete", "y.complete", "z.complete"]
     assert [batch_counts(store, name)[1:] for name in ("x", "y", "z")] == [(0, 2, 0, 0), (0, 2, 0, 0), (0, 0, 2, 0)]
+
+
+@pytest.mark.parametrize("dies_first", [False, True])
+def test_import_calls_on_success_only_if_it_has_not_succeeded_at_once(store: Store, dies_first: bool) -> None:
+    [claim] = claimed_batch(store, "a", id="import-1")
+    if dies_first:
+        acknowledge_one(store, Buried(claim, "buried", an_error()))
+        store.requeue(Q, ["a"])
+        [claim] = [one for one in take(store, want=2) if one.id == "a"]
+    acknowledge_one(store, Completed(claim))
+    assert store.get(Q, "import-1.complete") is not None
+    assert (store.get(Q, "import-1.success") is not None) == dies_first

@@ -53,3 +53,10 @@ def test_import_and_its_corrections_are_deleted_together(store, clock, suffix):
     store.cancel(Q, ["a"])
     assert kept_after(6) == (3, [first])
     assert kept_after(2) == (0, [])
+
+
+def test_page_is_replaced_only_if_it_has_the_expected_content(store):
+    steps = [(b"a", b"other", False), (b"b", b"", True), (b"c", b"", False), (b"d", b"b", True), (b"e", b"b", False)]
+    for data, expected, is_saved in steps:
+        assert store.save_import(Q, "feed", 0, data, expected) is is_saved
+    assert store.import_page(Q, "feed", 0) == b"d"

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+from itertools import cycle, islice
 from pathlib import Path
 
 import pytest
@@ -41,10 +42,20 @@ def counter(name, labels, rise=1):
     ]
 
 
+def feed_states(*states):
+    """Return the series of a feed that has each state for a minute, and then starts again."""
+    minutes = list(islice(cycle(states), NOW + 1))
+    series = 'batchq_feed_state{{feed="f",id="1",state="{}"}}'
+    return {
+        series.format(state): " ".join("1" if one == state else "stale" for one in minutes) for state in set(states)
+    }
+
+
 def beside(others, cases):
     return [(series | others, fires) for series, fires in cases]
 
 
+FEED_STATES = ("current", "running", "incomplete", "refused", "late")
 EVENTS = "batchq_queue_events_total"
 RETRIED, RELOADS = f'{EVENTS}{{queue="q",event="retried"}}', "batchq_failed_reloads_total"
 #: By alert: the input series, and whether it must fire.
@@ -59,11 +70,13 @@ CASES = {
     ),
     "BatchqQueueUnreadable": gauge('batchq_queue_up{queue="q"}', 0, 1),
     "BatchqFeedNotCurrent": [
-        (
-            {f'batchq_feed_state{{feed="f",id="1",state="{state}"}}': f"1x{NOW}"},
-            state not in ("current", "running"),
-        )
-        for state in ("current", "running", "incomplete", "refused", "late")
+        *((feed_states(state), state not in ("current", "running")) for state in FEED_STATES),
+        # A file comes every ten minutes.
+        (feed_states("running", *["incomplete"] * 9), True),
+        (feed_states("running", *["current"] * 9), False),
+        # A late file has come.
+        (feed_states(*["late"] * (NOW - 1), "current", "current"), False),
+        (feed_states(*["current"] * (NOW - 13), "late", *["running"] * 13), False),
     ],
     "BatchqStoreAway": gauge("batchq_store_up", 0, 1),
     "BatchqSpoolWaits": gauge('batchq_spool{what="jobs"}'),

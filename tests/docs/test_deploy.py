@@ -205,3 +205,15 @@ def test_pool_manifest_serves_its_probes_and_leaves_memory_to_the_containers_lim
     assert "pip install prometheus_client" in (DEPLOY / "Dockerfile").read_text()
     assert settings.max_rss_hard_bytes is None
     assert container["resources"]["limits"]["memory"]
+
+
+def test_pool_manifest_can_share_a_lasting_folder_for_feeds() -> None:
+    text = (DEPLOY / "kubernetes.yaml").read_text()
+    claim, pools = yaml.safe_load_all(text.replace("## ", ""))
+    pod = pools["spec"]["template"]["spec"]
+    [volume] = [one for one in pod["volumes"] if "persistentVolumeClaim" in one]
+    [mount] = [one for one in pod["containers"][0]["volumeMounts"] if one["name"] == volume["name"]]
+    assert volume["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
+    assert claim["spec"]["accessModes"] == ["ReadWriteMany"]
+    assert f'state_dir="{mount["mountPath"]}"' in text
+    assert f"USER {pod['securityContext']['fsGroup']}\n" in (DEPLOY / "Dockerfile").read_text()

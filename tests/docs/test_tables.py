@@ -92,6 +92,7 @@ def limits():
         constants(f"{readers}.exclusion", "MAX_LISTED"),
         constants("features.imports.feed.known_lines", "MAX_LINES"),
         constants("features.imports.feed.record", "MAX_FEEDS"),
+        constants("features.imports.feed.record", "MAX_BACKUP_DAYS"),
         constants("features.imports.reports.queries", "MAX_STORED_ROWS", "MAX_STORED_BYTES"),
         constants(f"{readers}.rows", "RAW_MAX"),
         constants("features.imports.reports.table_xlsx", "MAX_ROWS"),

@@ -99,3 +99,11 @@ def test_one_worker_follows_a_folder_and_logs_no_overlap(rig, target, framework)
     assert target() == {"k0": 1, "k1": 1}
     assert "feed_refused" in pool.log()
     assert "tick_overlapped" not in pool.log()
+
+
+@pytest.mark.parametrize("rig", ["spool"], indirect=True)
+def test_pool_lists_a_feed_that_only_a_download_would_import(rig):
+    rig.app(DECLARED.partition("app.feed(")[0] + 'app.feed("prices", save, key="sku", due="0 6 * * *")')
+    rig.start()
+    [feed] = rig.until(lambda: list_feeds(rig.store), "the feed is listed")
+    assert (feed.state, feed.why) == ("late", "no file has come yet")

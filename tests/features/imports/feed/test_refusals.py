@@ -1,6 +1,8 @@
 """A feed refuses a doubtful file or call before it changes anything."""
 
 import gzip
+import json
+from contextlib import nullcontext
 
 import pytest
 
@@ -110,3 +112,67 @@ def test_table_of_failed_rows_cannot_overwrite_a_feed(prices, tmp_path, first):
     prices.night("a,1|b,3")
     with pytest.raises(ConfigError, match=r"A feed follows its latest file|A later version"):
         prices.send(table, key=None, on_removed=None, name=None)
+
+
+@pytest.mark.parametrize(("rows", "is_refused"), [("a,1|b,2", True), ("a,1|b,25|c,1", True), ("a,2|b,25", False)])
+def test_last_row_without_its_line_break_must_be_unchanged(prices, rows, is_refused):
+    prices.night("a,1|b,25")
+    if is_refused:
+        with pytest.raises(ImportRefused, match="last row may have been cut off"):
+            prices.send(prices.write(rows, end=""))
+        prices.app.accept_feed("prices")
+    assert len(prices.night(prices.write(rows, end=""))) == 1
+
+
+@pytest.mark.parametrize(("count", "is_refused"), [(10, False), (11, True)])
+def test_json_file_must_keep_the_keys_that_all_objects_had(prices, tmp_path, count, is_refused):
+    @prices.app.job(name="stock")
+    def stock(sku: int, amount: int = 0, note: str = ""): ...
+
+    def send(first, **common):
+        objects = [{"sku": 0, **common, **first}, *({"sku": sku, **common} for sku in range(1, count))]
+        (path := tmp_path / "stock.json").write_text(json.dumps(objects))
+        return prices.send(path, "stock", on_removed=None).summary.feed["changed"]
+
+    send({"note": "only here"}, amount=5)
+    assert send({}, amount=5) == 1
+    if is_refused:
+        with pytest.raises(ImportRefused, match="lacks columns that the last one had: amount"):
+            send({})
+        prices.app.accept_feed("prices")
+    assert send({}) == count
+
+
+@pytest.mark.parametrize(
+    ("header", "lost"), [("m2026_02,m2026_03", ""), ("m2026_02,total", "m2026_01"), ("m2026_03,total", "m2026_02")]
+)
+def test_new_column_can_replace_one_that_differs_only_in_its_digits(prices, tmp_path, header, lost):
+    @prices.app.job(name="forecast")
+    def forecast(sku: str, **row): ...
+
+    (path := tmp_path / "forecast.csv").write_text("sku,m2026_01,m2026_02\na,1,2\n")
+    prices.send(path, "forecast")
+    path.write_text(f"sku,{header}\na,2,3\n")
+    with pytest.raises(ImportRefused, match=f"had: {lost}") if lost else nullcontext():
+        assert prices.send(path, "forecast").summary.feed["changed"] == 1
+
+
+def test_file_that_turns_to_utf8_is_refused_until_it_is_accepted(prices):
+    def night(key, encoding):
+        (path := prices.folder / "prices.csv").write_text(f"sku,price\na,1\n{key},1\n", encoding=encoding)
+        return prices.night(path, encoding="cp1252")
+
+    assert night("Zoë", "cp1252") == ["a", "Zoë"]
+    with pytest.raises(ImportRefused, match="seems to be UTF-8, whose letters cp1252 would garble"):
+        night("Zoë", "utf-8")
+    prices.app.accept_feed("prices")
+    assert night("Zoë", "utf-8") == ["-Zoë", "ZoÃ«"]
+    # A file of ASCII shows nothing about the sender's encoding.
+    night("b", "utf-8")
+    assert night("Zoë", "utf-8") == ["-b", "ZoÃ«"]
+
+
+def test_refusal_for_missing_records_names_a_row_without_a_key(prices):
+    prices.night(numbered(100))
+    with pytest.raises(ImportRefused, match=r"lacks 20 .* starting with line 82: its key is empty"):
+        prices.send(numbered(80) + "|,1" * 20)

@@ -2,8 +2,9 @@
 the feed is current only while it does.
 
 Each night changes the export, and draws outages, interrupted imports, lost writes, backlogs, cancellations, purges,
-requeues and long pauses. Only a record whose row is rejected, or whose job is dead, may differ. Set BATCHQ__TEST_SEEDS
-to try other seeds.
+requeues and long pauses. Only a record whose row is rejected, or whose job is dead, may differ. A `Family` adds a
+parent whose removals cascade, restores of both targets, and a second state folder. Set BATCHQ__TEST_SEEDS to try other
+seeds.
 """
 
 import json
@@ -18,8 +19,9 @@ import pytest
 
 from batchq import App, BatchJob, BatchqError, ConfigError, ImportRefused, fixed
 from batchq.core.storage.chunks import chunked
+from batchq.features.imports.feed.actions import find_feed, mark_restored
 from batchq.features.imports.feed.key_file import KeyFile
-from batchq.features.imports.feed.record import FEEDS
+from batchq.features.imports.feed.record import FEEDS, MAX_BACKUP_DAYS
 from tests.support.seeds import asked_seeds
 
 NIGHTS = 25
@@ -38,9 +40,12 @@ def row(shop: str, sku: int, grade: Literal["low", "fair", "high"], stock: int):
 
 
 class World:
-    def __init__(self, seed, folder):
+    def __init__(self, seed, folder, name="x", app=None):
         self.rng = random.Random(seed)
-        self.app = App()
+        self.name = name
+        self.app = app or App()
+        #: The worlds that share the app.
+        self.worlds = [self]
         self.folder = folder
         self.path = None
         #: By file name: its records, and those whose rows are rejected.
@@ -49,23 +54,24 @@ class World:
         self.possible_files = []
         self.states = Counter()
         self.format = ("csv", "ndjson")[seed % 2]
-        self.handler, self.pack = [("save", False), ("save_many", True), ("save_many", False)][seed % 3]
+        handler, pack = [("save", False), ("save_many", True), ("save_many", False)][seed % 3]
+        self.options = {"key": "shop,sku", "on_removed": f"{name}.remove", "format": self.format, "pack": pack}
         self.source = {key: "low" for key in KEYS if self.rng.random() < 0.7}
         self.target = {}
         #: The records whose rows the latest file has in a form that is rejected.
         self.rejected = set()
         self.failure_rate = 0
         self.calls = 0
-        self.register()
+        self.handler = self.register()[handler]
 
     def register(self):
         retries = {"max_attempts": 2, "backoff": fixed(1.5)}
 
-        @self.app.job(name="save", **retries)
+        @self.app.job(name=f"{self.name}.save", **retries)
         def save(shop: str, sku: int, grade: Literal["low", "fair", "high"], stock: int):
             self.write((shop, sku), grade)
 
-        @self.app.job(name="save_many", batch=4, signature=row, validate=True, **retries)
+        @self.app.job(name=f"{self.name}.save_many", batch=4, signature=row, validate=True, **retries)
         def save_many(jobs: list[BatchJob]):
             for job in jobs:
                 try:
@@ -73,18 +79,23 @@ class World:
                 except ConnectionError as error:
                     job.fail(error)
 
-        @self.app.job(name="remove", **retries)
+        @self.app.job(name=f"{self.name}.remove", **retries)
         def remove(shop: str, sku: int):
             self.write((shop, sku), None)
+
+        return {"save": save, "save_many": save_many}
 
     def write(self, key, grade):
         """A call can fail before or after its write."""
         self.calls += 1
         fails = self.rng.random() < self.failure_rate
         if not fails or self.rng.random() < 0.3:
-            self.target[key] = grade
+            self.store(key, grade)
         if fails:
             raise ConnectionError("the database is down")
+
+    def store(self, key, grade):
+        self.target[key] = grade
 
     def change_source(self):
         for key in self.rng.sample(KEYS, self.rng.choice([0, 2, 8])):
@@ -111,15 +122,16 @@ class World:
             lines = [",".join(map(str, one)) for one in [names, *rows]]
         else:
             lines = [json.dumps(dict(zip(names, one, strict=True))) for one in rows]
-        self.path = self.folder / f"export-{len(self.exports)}"
+        self.path = self.folder / f"{self.name}-{len(self.exports)}"
         self.exports[self.path.name] = (dict(self.source), self.rejected)
         self.possible_files.append(self.path.name)
         self.path.write_text("".join(f"{line}\n" for line in lines))
 
-    def run_import(self, max_removed="90%"):
-        options = {"format": self.format, "pack": self.pack, "max_removed": max_removed}
+    def run_import(self, max_removed="90%", **options):
         with warnings.catch_warnings(action="ignore"):
-            self.app.import_file(self.path, self.handler, name="x", key="shop,sku", on_removed="remove", **options)
+            self.app.import_file(
+                self.path, self.handler, name=self.name, max_removed=max_removed, **self.options, **options
+            )
         self.possible_files = [self.path.name]
 
     def kill_import(self, store):
@@ -155,7 +167,7 @@ class World:
         database, save_import = store._database._db, store.save_import
 
         def fail_over():
-            pages = [(one, page) for one in store.imports(FEEDS, 1) for page in (0, 1) if keeps_record]
+            pages = [(one, page) for one in store.imports(FEEDS, 2) for page in (0, 1) if keeps_record]
             kept = {page: store.import_page(FEEDS, *page) for page in pages}
             replica.backup(database)
             for page, data in kept.items():
@@ -195,12 +207,15 @@ class World:
                 with suppress(ConfigError):
                     self.app.accept_feed(feed.id)
         for feed in self.app.feeds():
-            self.states[feed.state] += 1
-            if feed.state == "current":
-                assert feed.file in self.possible_files
-                source, rejected = self.exports[feed.file]
-                assert {key for key in KEYS if self.target.get(key) != source.get(key)} <= rejected
-                assert not rejected or "rejected" in feed.why
+            next(world for world in self.worlds if world.name == feed.name).check(feed)
+
+    def check(self, feed):
+        self.states[feed.state] += 1
+        if feed.state == "current":
+            assert feed.file in self.possible_files
+            source, rejected = self.exports[feed.file]
+            assert {key for key in KEYS if self.target.get(key) != source.get(key)} <= rejected, feed
+            assert not rejected or "rejected" in feed.why
 
     def work(self, jobs, seconds):
         self.check_state()
@@ -242,6 +257,133 @@ class World:
     def differing(self):
         dead = {(job.kwargs["shop"], job.kwargs["sku"]) for job in self.app.jobs(state="dead")}
         return {key for key in KEYS if self.target.get(key) != self.source.get(key)} - dead - self.rejected
+
+
+class Parent(World):
+    """Its removals cascade to the child's record with the same key."""
+
+    child = None
+
+    def store(self, key, grade):
+        super().store(key, grade)
+        if grade is None:
+            self.child.target[key] = None
+
+
+class Child(World):
+    parent = None
+
+    def store(self, key, grade):
+        if grade is not None and self.parent.target.get(key) is None:
+            raise ConnectionError("the foreign key is violated")
+        super().store(key, grade)
+
+    def export(self, *, is_clean=False):
+        """Most files have no orphans."""
+        if is_clean or self.chance(0.8):
+            parents = {key for key in self.parent.source if self.parent.target.get(key) or is_clean}
+            self.source = {key: self.source.get(key, "low") for key in sorted(parents)} or self.source
+        super().export(is_clean=is_clean)
+
+    def run_import(self, max_removed="100%", **options):
+        super().run_import(max_removed, **options)
+
+
+class Family:
+    def __init__(self, seed, folder):
+        self.rng = random.Random(seed)
+        self.parent = Parent(seed, folder, "parent")
+        self.app = self.parent.app
+        self.child = Child(seed + 1, folder, "child", self.app)
+        self.parent.child, self.child.parent = self.child, self.parent
+        self.worlds = self.parent.worlds = self.child.worlds = [self.parent, self.child]
+        after = self.app.feed("parent", self.parent.handler, **self.parent.options)
+        self.app.feed("child", self.child.handler, after=after, **self.child.options)
+        self.other_folder = str(folder / "other")
+        #: Its time, and the two targets.
+        self.backup = None
+
+    def step(self, jobs):
+        actions = [self.parent.night, self.child.night] * 3
+        actions += [self.requeue, self.repeat_child, self.back_up, self.restore, self.repair, self.use_other_folder]
+        self.rng.choice(actions)(jobs)
+        self.parent.check_state()
+
+    def requeue(self, jobs):
+        self.parent.failure_rate = self.child.failure_rate = self.rng.choice([0, 0.5])
+        self.app.requeue(self.parent.some_ids("dead"))
+        self.parent.work(jobs, 60)
+
+    def repeat_child(self, jobs):
+        self.child.failure_rate = 0
+        self.child.run_import()
+        self.child.work(jobs, 60)
+
+    def back_up(self, jobs):
+        self.backup = (jobs.store.now_ms(), [dict(world.target) for world in self.worlds])
+
+    def restore(self, jobs):
+        began_ms, targets = self.backup
+        age_ms = jobs.store.now_ms() - began_ms
+        if age_ms > MAX_BACKUP_DAYS * 86_400_000:
+            return
+        for world, target in zip(self.worlds, targets, strict=True):
+            world.target = dict(target)
+            mark_restored(jobs.store, find_feed(jobs.store, world.name), age_ms)
+        if self.parent.chance(0.5):
+            self.repair(jobs)
+
+    def repair(self, jobs):
+        """Whatever has happened, a good file for each feed makes both current."""
+        for world in self.worlds:
+            world.failure_rate = 0
+        for world in self.worlds:
+            world.export(is_clean=True)
+            world.run_import()
+            world.work(jobs, 60)
+        assert [feed.state for feed in self.app.feeds()] == ["current", "current"]
+
+    def use_other_folder(self, jobs):
+        """Another host refuses the next file. It takes over with the previous one, or leaves the file to the first."""
+        self.repair(jobs)
+        jobs.state_dir, self.other_folder = self.other_folder, jobs.state_dir
+        world = self.rng.choice(self.worlds)
+        previous = world.path
+        world.change_source()
+        world.export()
+        with pytest.raises(ImportRefused, match="another state folder"):
+            world.run_import()
+        with pytest.raises(ConfigError, match="nothing that can be accepted"):
+            self.app.accept_feed(world.name)
+        if world.chance(0.5):
+            jobs.state_dir, self.other_folder = self.other_folder, jobs.state_dir
+        else:
+            latest, world.path = world.path, previous
+            for one in self.worlds:
+                one.run_import(restart=True)
+                one.work(jobs, 60)
+            world.path = latest
+            # This folder does not know the removals that an earlier backup would need.
+            self.back_up(jobs)
+        world.run_import()
+        world.work(jobs, 60)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("seed", asked_seeds("0-2"))
+def test_related_feeds_are_current_only_while_their_targets_equal_their_files(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(chunked, "__defaults__", (3, 1 << 20))
+    family = Family(seed, tmp_path)
+    with family.app.testing() as jobs:
+        family.repair(jobs)
+        family.back_up(jobs)
+        for _ in range(NIGHTS):
+            family.step(jobs)
+        family.repair(jobs)
+        calls = [world.calls for world in family.worlds]
+        family.repair(jobs)
+        assert [world.calls for world in family.worlds] == calls
+    assert family.child.states["incomplete"] > 0
 
 
 @pytest.mark.gate
