@@ -22,8 +22,9 @@ from batchq.system.memory import hint
 from batchq.system.scoreboard import HandlerCall, ScoreboardEntry, Slot
 from batchq.worker import sampler, wakeups
 from batchq.worker.base import DESCRIPTORS_CLOSED, ORDER_SIGNAL
+from batchq.worker.frames import Call
 
-#: How long the master waits for a sample before it kills a worker for its memory.
+#: How long the master waits for a sample before it kills a worker for its memory or a time limit.
 SAMPLE_WAIT_S = 0.05
 
 
@@ -64,6 +65,8 @@ class Child:
     reaped_as: str = ""
     #: It is still booting after `boot_timeout`.
     boot_overdue: bool = False
+    #: By thread, its calls just before the master killed it, if it was unable to sample them.
+    last_stacks: dict[int, list[Call]] = field(default_factory=dict)
 
     def close(self) -> None:
         for fd in (self.stacks_fd, self.requests_fd):
@@ -90,7 +93,7 @@ class Child:
 
     def runs_at_death(self) -> list[HandlerCall]:
         """Return the calls that were in progress, each with its last place."""
-        return [with_last_place(entry, run, self.slot) for entry, run in self.slot.in_progress()]
+        return [with_last_place(entry, run, self.slot, self.last_stacks) for entry, run in self.slot.in_progress()]
 
     def intact_runs(self) -> list[HandlerCall]:
         """Return the calls in progress, except those whose record is only partly written."""
@@ -120,12 +123,13 @@ class Child:
         with contextlib.suppress(OSError):
             os.write(self.requests_fd, request)
 
-    def wait_for_sample(self) -> None:
-        """Have the worker record where its jobs are, including those that are too short to have been sampled."""
+    def wait_for_sample(self) -> bool:
+        """Have the worker record where its jobs are, even the short ones. Return whether it has done so in time."""
         due_ns, deadline = self.slot.sample_due_ns, monotonic() + SAMPLE_WAIT_S
         self._send(sampler.REQUEST)
         while due_ns and self.slot.sample_due_ns == due_ns and monotonic() < deadline:
             time.sleep(0.001)
+        return self.slot.sample_due_ns != due_ns
 
     def signal_interrupt(self) -> None:
         """Make the worker act on an interrupt request."""

@@ -1,8 +1,12 @@
 """Turns the samples that workers write to the scoreboard into the places of their jobs."""
 
+from collections.abc import Mapping
+
 from batchq.core.reporting.places import Place, Share
 from batchq.core.util.clock import monotonic_ns
 from batchq.system.scoreboard import HandlerCall, ScoreboardEntry, Slot
+from batchq.worker.frames import Call, running_calls, split_calls
+from batchq.worker.sampler import MAX_CALLS
 
 #: If a sample is this late, something holds the worker's GIL.
 LATE_MS = 2000
@@ -28,9 +32,22 @@ def place_of(entry: ScoreboardEntry, run: HandlerCall, held_ms: int) -> Place | 
     return Place(tuple(sample.calls), sample.library, tuple(share for share in shares if share.percent), held_ms)
 
 
-def with_last_place(entry: ScoreboardEntry, run: HandlerCall, slot: Slot) -> HandlerCall:
-    """Add to the call of a worker that has just ended where it was last seen."""
+def with_last_place(
+    entry: ScoreboardEntry, run: HandlerCall, slot: Slot, last_stacks: Mapping[int, list[Call]]
+) -> HandlerCall:
+    """Add to the call of a worker that has just ended where it was last seen. See `Child.last_stacks`."""
     text = entry.last_seen(run.number)
+    if entry is slot or run.on_thread:
+        if stack := _stack_text(last_stacks.get(entry.thread, [])):
+            text = f"Last seen as it was killed, in {stack}\n"
+    elif stack := _stack_text(last_stacks.get(slot.thread, [])):
+        # Any of the worker's coroutines may have blocked the loop.
+        text += f"The worker's event loop was in {stack}\n"
     if held_ms := gil_held_ms(slot):
         text += f"For the last {held_ms // 1000} s, a C call held the worker's GIL, or the worker was suspended.\n"
     return run._replace(last_place=text)
+
+
+def _stack_text(calls_of_thread: list[Call]) -> str:
+    calls, library = split_calls(running_calls(calls_of_thread), "")
+    return Place(tuple(map(str, calls[:MAX_CALLS])), library.dotted_name if library else "").stack

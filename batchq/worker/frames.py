@@ -1,12 +1,15 @@
-"""Reads the calls that a running job is in, from another thread, and tells the application's from the others."""
+"""Finds the calls that belong to a running job, and tells the application's from the others."""
 
 import gc
 import os
 import site
+import sys
 import sysconfig
+from collections.abc import Iterable
 from functools import lru_cache
-from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
-from typing import NamedTuple
+from operator import attrgetter
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, NamedTuple
 
 from batchq.core.jobs.attempt import Prepared
 from batchq.worker.cpu import timed
@@ -22,7 +25,17 @@ _LOOPS = frozenset(os.path.join(_WORKER, name) for name in ("runner.py", "batch_
 _SYNC_WORKER = os.path.join(_WORKER, "sync.py")
 #: A name in angle brackets is that of a frozen module, or of generated code such as SQLAlchemy's wrappers.
 _LIBRARIES = ("<", *(os.path.join(path, "") for path in (sysconfig.get_path("stdlib"), *site.getsitepackages())))
-_RESUMABLE = (CoroutineType, GeneratorType, AsyncGeneratorType)
+#: The attributes with the frame of each kind of awaitable, and with what it awaits.
+_RESUMABLE: dict[type, tuple[str, str]] = {
+    CoroutineType: ("cr_frame", "cr_await"),
+    AsyncGeneratorType: ("ag_frame", "ag_await"),
+    GeneratorType: ("gi_frame", "gi_yieldfrom"),
+}
+_FACTS = ("f_code.co_name", "f_code.co_filename", "f_lineno", "f_globals")
+#: Each of these reads a frame in one C call, for the reason that `batchq.worker.threads` gives.
+_READERS = {
+    kind: attrgetter(awaited, *(f"{frame}.{fact}" for fact in _FACTS)) for kind, (frame, awaited) in _RESUMABLE.items()
+}
 
 
 class Call(NamedTuple):
@@ -32,11 +45,6 @@ class Call(NamedTuple):
     path: str
     line: int
     module: str
-
-    @classmethod
-    def of(cls, frame: FrameType) -> Call:
-        code = frame.f_code
-        return cls(code.co_name, code.co_filename, frame.f_lineno or 0, str(frame.f_globals.get("__name__")))
 
     @property
     def dotted_name(self) -> str:
@@ -56,14 +64,15 @@ def _valid(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-def running_calls(innermost: FrameType | None) -> list[Call]:
+def running_calls(calls_of_thread: Iterable[Call]) -> list[Call]:
     """Return the calls of a thread's job, innermost first."""
-    calls, frame = [], innermost
-    while frame is not None and frame.f_code.co_filename not in _LOOPS:
-        if frame.f_code.co_filename == _SYNC_WORKER:
+    calls = []
+    for call in calls_of_thread:
+        if call.path in _LOOPS:
+            break
+        if call.path == _SYNC_WORKER:
             return []
-        calls.append(Call.of(frame))
-        frame = frame.f_back
+        calls.append(call)
     return calls
 
 
@@ -71,24 +80,25 @@ def awaiting_calls(awaitable: object) -> list[Call]:
     """Return the calls of a suspended coroutine, innermost first."""
     calls = []
     while awaitable is not None:
-        frame, awaitable = _step_into(awaitable)
-        if frame is not None and not frame.f_code.co_filename.startswith(_OWN):
-            calls.append(Call.of(frame))
+        try:
+            call, awaitable = _step_into(awaitable)
+        except AttributeError:
+            # It has ended, and so has no frame.
+            break
+        if call is not None and not call.path.startswith(_OWN):
+            calls.append(call)
     return calls[::-1]
 
 
-def _step_into(awaitable: object) -> tuple[FrameType | None, object]:
-    """Return the frame of an awaitable, and what it awaits."""
-    if type(awaitable) is CoroutineType:
-        return awaitable.cr_frame, awaitable.cr_await
-    if type(awaitable) is AsyncGeneratorType:
-        return awaitable.ag_frame, awaitable.ag_await
-    if type(awaitable) is GeneratorType:
-        frame = awaitable.gi_frame
-        if frame is not None and frame.f_code is timed.__code__:
-            return None, frame.f_locals.get("awaitable")
-        return frame, awaitable.gi_yieldfrom
-    if type(awaitable).__name__ in ("async_generator_asend", "coroutine_wrapper"):
+def _step_into(awaitable: Any) -> tuple[Call | None, object]:
+    """Return the call of an awaitable, and what it awaits."""
+    kind = type(awaitable)
+    if kind is GeneratorType and awaitable.gi_code is timed.__code__:
+        return None, awaitable.gi_frame.f_locals.get("awaitable")
+    if read := _READERS.get(kind):
+        awaited, function, path, line, names = read(awaitable)
+        return Call(function, path, line or 0, str(names.get("__name__"))), awaited
+    if kind.__name__ in ("async_generator_asend", "coroutine_wrapper"):
         # `async for` and `__await__` wrap their generator or coroutine in an object without attributes.
         return None, next((one for one in gc.get_referents(awaitable) if type(one) in _RESUMABLE), None)
     return None, None
@@ -115,3 +125,10 @@ def split_calls(calls: list[Call], handler_module: str) -> tuple[list[Call], Cal
 @lru_cache(1024)
 def _is_library(path: str) -> bool:
     return path.startswith(_LIBRARIES) or "/site-packages/" in path
+
+
+def module_at(path: str) -> str:
+    """Return the name of the module in a file, for a stack that has only paths."""
+    folder = max((one for one in sys.path if path.startswith(os.path.join(one, ""))), key=len, default="")
+    relative = os.path.relpath(path, folder) if folder else os.path.basename(path)
+    return relative.removesuffix(".py").removesuffix("/__init__").replace("/", ".")

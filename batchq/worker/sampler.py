@@ -15,14 +15,14 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
-from batchq.core.util import switch_interval
+from batchq.core.util import collection, switch_interval
 from batchq.core.util.clock import monotonic_ns
 from batchq.core.util.forks import Stage, on_fork
 from batchq.system.scoreboard import Sample, ScoreboardEntry, Slot
 from batchq.worker.frames import Call, label, split_calls
+from batchq.worker.threads import register_thread
 
 #: The byte with which the master asks for a sample of every running job, however short.
 REQUEST = b"@"
@@ -37,12 +37,16 @@ MAX_FUNCTIONS = 200
 #: The longest brief sleep, which is twice Python's switch interval.
 _MAX_BRIEF_S = 0.01
 
-_requests: SimpleQueue[None] = SimpleQueue()
-_never_set = threading.Event()
+#: Both are held. A request releases the first, and nothing releases the second.
+_request, _no_request = threading.Lock(), threading.Lock()
+_request.acquire()
+_no_request.acquire()
 
 
 def request_sample() -> None:
-    _requests.put(None)
+    # An earlier request may still be waiting.
+    with suppress(RuntimeError):
+        _request.release()
 
 
 class Sighting(NamedTuple):
@@ -96,7 +100,10 @@ class Sampler:
         self._profiles: dict[int, Profile] = {}
 
     def start(self) -> None:
-        """Call this with signals blocked."""
+        """Call this in the main thread, with signals blocked."""
+        register_thread()
+        self._slot.set_thread(threading.get_ident())
+        on_fork(Stage.WORKER, in_child=collection.resume)
         on_fork(Stage.WORKER, in_child=switch_interval.end_sample)
         threading.Thread(target=self._run, name="batchq-sampler", daemon=True).start()
 
@@ -112,11 +119,12 @@ class Sampler:
                     due_ns = _interrupt_after(self._random.uniform(0, _MAX_BRIEF_S))
                 late_s = max(0, monotonic_ns() - due_ns) / 1e9
                 self.sample(mean_s + late_s, min_age_s=0 if is_requested else LONG_S)
-                # A single slow sample may have run the garbage collector.
+                # A single slow sample may have met page faults.
                 earlier_cost_s, cost_s = cost_s, time.thread_time() - cpu_s
                 mean_s = max(PAUSE_S, min(earlier_cost_s, cost_s) / MAX_CPU_SHARE)
         finally:
             self._slot.expect_sample(0)
+            collection.resume()
 
     def _next_pause_s(self, mean_s: float) -> float:
         # The part of a pause that saves CPU time varies less, so that no place gets very old.
@@ -147,17 +155,19 @@ def _interrupt_after(seconds: float) -> int:
     """Sleep, and then take the GIL without waiting for a job's next I/O. Return when the sleep should have ended."""
     due_ns = monotonic_ns() + int(seconds * 1e9)
     switch_interval.begin_sample()
-    # The application may have patched `time.sleep`.
-    _never_set.wait(seconds)
+    _sleep(_no_request, seconds)
     switch_interval.end_sample()
     return due_ns
 
 
 def _is_requested_before(due_ns: int) -> bool:
-    if (wait_ns := due_ns - monotonic_ns()) > 0:
-        with suppress(Empty):
-            _requests.get(timeout=wait_ns / 1e9)
-            while not _requests.empty():
-                _requests.get()
-            return True
-    return False
+    wait_ns = due_ns - monotonic_ns()
+    return wait_ns > 0 and _sleep(_request, wait_ns / 1e9)
+
+
+def _sleep(lock: threading.Lock, seconds: float) -> bool:
+    """Let other threads collect garbage meanwhile. Unlike a queue, a lock allocates nothing that would start that."""
+    collection.resume()
+    is_released = lock.acquire(True, seconds)
+    collection.postpone()
+    return is_released

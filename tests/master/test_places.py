@@ -64,6 +64,18 @@ def ignores():
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     take_lock()
 
+def zähle():
+    note("S")
+    sum(range(10**12))
+
+@app.job(threads=True, max_attempts=1)
+def computes():
+    zähle()
+
+@app.job(max_attempts=1)
+async def blocks():
+    zähle()
+
 @app.job(threads=True, max_attempts=1)
 def grows():
     data = b"x" * (200 << 20); time.sleep(600)
@@ -182,6 +194,31 @@ LimitWatch._enforce_time = lambda self, child, entry, run: (
     trace = trace_of_dead(rig, rig.enqueue(handler))
     assert "Last seen" in trace
     assert f"{handler} (app.py:" in trace
+
+
+@on_spool
+@pytest.mark.parametrize(
+    ("handler", "concurrency", "start"),
+    [
+        ("computes", "1", "Last seen as it was killed, in"),
+        ("computes", "2", "Last seen as it was killed, in"),
+        pytest.param("blocks", "2", "The worker's event loop was in", marks=pytest.mark.slow),
+    ],
+)
+def test_c_call_that_holds_the_gil_until_the_time_limit_has_its_place(rig, handler, concurrency, start):
+    """The limit applies once the worker has used so much CPU time that it must be inside the call."""
+    after_computing = """
+import psutil
+from batchq.master.tasks.health import LimitWatch
+enforce = LimitWatch._enforce_time
+LimitWatch._enforce_time = lambda self, child, entry, run: (
+    psutil.Process(child.pid).cpu_times().user > 0.7 and enforce(self, child, entry, run)
+)
+"""
+    rig.app(APP + after_computing + override("batchq.master.tasks.stacks", STUCK_S=60))
+    rig.start("--timeout", "10ms", "--grace", "0", "-c", concurrency)
+    line = (rig.folder / "app.py").read_text().splitlines().index("    sum(range(10**12))") + 1
+    assert f"{start} zähle (app.py:{line}) < {handler} (app.py:" in trace_of_dead(rig, rig.enqueue(handler))
 
 
 @on_spool

@@ -1,9 +1,13 @@
 """How a worker finds the calls of a job, and divides its time among them."""
 
 import asyncio
+import gc
+import itertools
 import json
 import os
 import sys
+import threading
+import weakref
 from functools import partial
 
 import pytest
@@ -13,7 +17,7 @@ from batchq.core.util.clock import monotonic_ns
 from batchq.job import Claim
 from batchq.master import places
 from batchq.system.scoreboard import Sample, Scoreboard
-from batchq.worker import frames, sampler
+from batchq.worker import frames, sampler, threads
 from batchq.worker.cpu import timed
 from batchq.worker.frames import Call
 from batchq.worker.sampler import Sampler, Sighting
@@ -69,7 +73,7 @@ def test_handler_without_a_file_belongs_to_the_application():
 @pytest.mark.parametrize(("caller", "functions"), [("runner.py", ["look"]), ("sync.py", [])])
 def test_library_that_the_worker_calls_after_the_handler_is_not_the_jobs_place(caller, functions):
     def look():
-        return frames.running_calls(sys._getframe())
+        return frames.running_calls(threads.calls_of_thread(threading.get_ident())[1:])
 
     code = compile("look()", os.path.join(os.path.dirname(frames.__file__), caller), "eval")
     assert [one.function for one in eval(code)] == functions
@@ -101,6 +105,105 @@ def test_suspended_coroutine_is_followed_through_generators_and_wrappers():
     with pytest.raises(StopIteration):
         coroutine.send(None)
     assert frames.awaiting_calls(coroutine) == []
+
+
+class Variable:
+    pass
+
+
+def interrupted_before(step, look, interrupt):
+    """Call `look`, and `interrupt` before one of its lines, as when another thread takes the GIL."""
+    steps = itertools.count()
+
+    def trace(frame, event, _):
+        if event == "line" and next(steps) == step:
+            interrupt()
+        return trace
+
+    sys.settrace(trace)
+    try:
+        look()
+    finally:
+        sys.settrace(None)
+    return next(steps) > step
+
+
+def test_function_that_returns_while_its_thread_is_read_frees_its_variables():
+    def download(variables, entered, leave):
+        variable = Variable()
+        variables.append(weakref.ref(variable))
+        entered.set()
+        leave.wait()
+
+    def try_at(step):
+        variables, entered, leave = [], threading.Event(), threading.Event()
+        thread = threading.Thread(target=download, args=(variables, entered, leave))
+        thread.start()
+        entered.wait()
+
+        def finish():
+            leave.set()
+            thread.join()
+            assert variables[0]() is None
+
+        was_interrupted = interrupted_before(step, lambda: threads.calls_of_thread(thread.ident), finish)
+        finish()
+        return was_interrupted
+
+    assert len(list(itertools.takewhile(try_at, range(1000)))) > 10
+
+
+def test_coroutine_that_returns_while_it_is_read_frees_its_variables():
+    async def download(variables):
+        variable = Variable()
+        variables.append(weakref.ref(variable))
+        await asyncio.sleep(0)
+
+    def try_at(step):
+        coroutine = download(variables := [])
+        coroutine.send(None)
+
+        def finish():
+            with pytest.raises(StopIteration):
+                coroutine.send(None)
+            assert variables[0]() is None
+
+        return interrupted_before(step, lambda: frames.awaiting_calls(coroutine), finish)
+
+    assert len(list(itertools.takewhile(try_at, range(1000)))) > 10
+
+
+def test_sample_starts_no_garbage_collection_and_leaves_the_threshold(slot, monkeypatch, request):
+    request.addfinalizer(partial(gc.set_threshold, *gc.get_threshold()))
+    gc.set_threshold(700)
+    finalized, during = [], []
+
+    def find(_):
+        variable = Variable()
+        variable.cycle = variable
+        weakref.finalize(variable, finalized.append, True)
+        del variable
+        during.extend([len([[] for _ in range(50_000)]), len(finalized)])
+        raise TimeoutError
+
+    sampler.request_sample()
+    with pytest.raises(TimeoutError):
+        Sampler(slot, find)._run()
+    assert (during, gc.get_threshold()[0]) == ([50_000, 0], 700)
+
+
+def test_handler_is_found_while_a_library_runs_another_greenlet(monkeypatch):
+    greenlet = pytest.importorskip("greenlet")
+    monkeypatch.setattr(threads, "_main_greenlets", {})
+    threads.register_thread()
+
+    def dispatch():
+        return threads.calls_of_thread(threading.get_ident())
+
+    def render():
+        return greenlet.greenlet(dispatch).switch()
+
+    assert [one.function for one in render()[1:3]] == ["dispatch", "render"]
 
 
 def test_function_has_one_share_with_its_busiest_lines(slot):
@@ -175,7 +278,7 @@ def test_switch_interval_is_short_only_just_before_a_sample(slot, monkeypatch, r
     request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
     sys.setswitchinterval(own_s)
     intervals, brief = [], []
-    monkeypatch.setattr(sampler._never_set, "wait", lambda _: brief.append(sys.getswitchinterval()))
+    monkeypatch.setattr(sampler, "_sleep", lambda *_: brief.append(sys.getswitchinterval()))
     monkeypatch.setattr(sampler, "monotonic_ns", lambda: 10**12)
 
     def wait(due_ns):
@@ -195,7 +298,7 @@ def test_write_to_a_spool_that_begins_before_a_sample_keeps_its_short_interval(m
     request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
     sys.setswitchinterval(0.005)
     monkeypatch.setattr(switch_interval, "_may_change", True)
-    monkeypatch.setattr(sampler._never_set, "wait", lambda _: switch_interval.shorten())
+    monkeypatch.setattr(sampler, "_sleep", lambda *_: switch_interval.shorten())
     sampler._interrupt_after(0)
     assert sys.getswitchinterval() < 0.001
     switch_interval.restore()

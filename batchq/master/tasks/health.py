@@ -16,7 +16,7 @@ from batchq.master.child import Child, run_keys
 from batchq.master.group import Group
 from batchq.master.pool import Pool, Shutdown
 from batchq.master.tasks.base import SLICE_S, Access, Task
-from batchq.master.tasks.stacks import Dumps
+from batchq.master.tasks.stacks import Dumps, record_last_places
 from batchq.stores.recovery import Death
 from batchq.system import scoreboard
 from batchq.system.scoreboard import HandlerCall, Scoreboard, ScoreboardEntry
@@ -104,6 +104,7 @@ def _kill_for(child: Child, entry: ScoreboardEntry, run: HandlerCall, grace_ms: 
     child.culprit = run.number
     text = "killed: cancelled" if cancelled else f"killed: ran past its time limit of {run.timeout_ms / 1000:g} s"
     log.event("warning", "killed", worker=child.slot.worker, why=text, **run_keys([run]))
+    record_last_places(child)
     child.kill(Death("failed" if cancelled else "timed_out", text))
 
 
@@ -112,7 +113,7 @@ def _enforce_memory(child: Child, max_bytes: int) -> None:
     if rss > max_bytes and child.killed_for is None:
         text = f"killed: its memory of {rss >> 20} MiB was above max_rss_hard ({max_bytes >> 20} MiB)"
         log.event("error", "killed", worker=child.slot.worker, why=text, **run_keys(child.runs()))
-        child.wait_for_sample()
+        record_last_places(child)
         child.kill(Death("crashed", text))
 
 
@@ -169,7 +170,7 @@ class BootWatch(Task):
     def _explain(self, pid: int) -> str:
         return (
             f"Worker {pid} has not finished booting after {self._timeout_s:g} s. "
-            "Check the app's imports and on_worker_start hooks, and give their connections a time limit. "
+            "Check the app's imports and on_worker_start hooks, and connect on first use instead. "
             "If they are only slow, raise --boot-timeout. "
             "With app.pool, start the pool before the program opens its own connections."
         )

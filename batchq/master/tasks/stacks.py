@@ -4,7 +4,8 @@ The master sends a request through a pipe, and a thread of the worker writes the
 That thread has the GIL, so no stack changes meanwhile. Only if a handler never releases the GIL does the master send a
 signal for faulthandler. That is the last resort, because reading the stacks of running threads can crash the worker.
 
-The same pipe carries requests to `worker.sampler`, which finds the places of long jobs and never needs that signal.
+The same pipe carries requests to `worker.sampler`, which finds the places of long jobs. The signal replaces a sample
+only for a worker that is about to be killed.
 """
 
 import faulthandler
@@ -13,6 +14,7 @@ import os
 import re
 import signal
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,6 +27,7 @@ from batchq.master.pool import Pool
 from batchq.master.tasks.base import Task
 from batchq.system.files import unnamed_file
 from batchq.worker import sampler, wakeups
+from batchq.worker.frames import Call, module_at
 
 #: Handled by faulthandler, without the interpreter.
 STACKS_SIGNAL = signal.SIGUSR2
@@ -41,6 +44,8 @@ _REQUEST = b"?"
 
 _THREAD = re.compile(r"(?:Current thread|Thread) (0x[0-9a-f]+).*:")
 _CALL = re.compile(r'  File "(.*)", line (\d+) in (.*)')
+#: The main thread is dumped last. Its outermost calls are in this file, unless its stack is cut.
+_LAST_CALLS = re.compile(r"batchq/master/spawn\.py\"|\.\.\.\n\Z")
 #: The thread that answers, and the sampler.
 _OWN = re.compile(r"_answer [^<]*\bstacks\.py:|.*\b_run [^<]*\bbatchq/worker/sampler\.py:")
 
@@ -134,9 +139,24 @@ class Dumps(Task):
         return False
 
 
+def record_last_places(child: Child) -> None:
+    """Find out where the jobs are of a worker that is about to be killed."""
+    if child.wait_for_sample() or is_stopped(child.pid):
+        return
+    os.ftruncate(child.stacks_fd, 0)
+    signal_one(child.pid, STACKS_SIGNAL)
+    deadline = monotonic() + STUCK_S
+    while not _LAST_CALLS.search(text := _dump_of(child)) and monotonic() < deadline:
+        time.sleep(0.001)
+    child.last_stacks = {int(thread, 16): calls for thread, calls in _parse(text).items()}
+
+
+def _dump_of(child: Child) -> str:
+    return os.pread(child.stacks_fd, 1 << 20, 0).partition(_END)[0].decode(errors="replace")
+
+
 def _log_stacks(child: Child, level: log.Level) -> None:
-    text = os.pread(child.stacks_fd, 1 << 20, 0).partition(_END)[0].decode(errors="replace")
-    for thread, calls in threads_of(text):
+    for thread, calls in threads_of(_dump_of(child)):
         if _OWN.match(calls):
             continue
         log.event(
@@ -152,13 +172,18 @@ def _log_stacks(child: Child, level: log.Level) -> None:
 
 def threads_of(text: str) -> Iterator[tuple[str, str]]:
     """Yield each thread in faulthandler's output, with its calls from the innermost."""
-    thread, calls = "", list[str]()
+    for thread, calls in _parse(text).items():
+        yield thread, " < ".join(f"{call.function} {call.path}:{call.line}" for call in calls)
+
+
+def _parse(text: str) -> dict[str, list[Call]]:
+    threads: dict[str, list[Call]] = {}
+    calls: list[Call] = []
     for line in text.splitlines():
         if match := _THREAD.match(line):
-            if thread:
-                yield thread, " < ".join(calls)
-            thread, calls = match[1], []
+            calls = threads[match[1]] = []
         elif match := _CALL.match(line):
-            calls.append(f"{match[3]} {match[1]}:{match[2]}")
-    if thread:
-        yield thread, " < ".join(calls)
+            # faulthandler escapes all characters that are not ASCII.
+            path, function = (part.encode().decode("unicode_escape", "replace") for part in match.group(1, 3))
+            calls.append(Call(function, path, int(match[2]), module_at(path)))
+    return threads
