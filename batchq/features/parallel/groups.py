@@ -7,7 +7,7 @@ travels alone, and a group of short ones takes about an eighth of a second.
 import os
 import pickle
 from binascii import b2a_base64
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from math import ceil, exp
 from time import monotonic, monotonic_ns
@@ -17,7 +17,9 @@ from batchq.client.producer import Producer
 from batchq.core.formats.batch import map_id_prefix
 from batchq.core.formats.record import pack_row
 from batchq.core.formats.states import State
+from batchq.core.util.text import span
 from batchq.features.batches.mapping import AHEAD_S, JOBS_PER_SLOT, MAX_IN_FLIGHT, POLL_S
+from batchq.features.history.running import Running, running_attempt
 from batchq.features.parallel.journal import NOTICE, GroupRunner, Item, Journal
 from batchq.features.parallel.pickles import WriteError, discard, writing_to
 from batchq.job import Job, NewJob, random_name
@@ -99,6 +101,19 @@ class Groups:
         self._counted_at = now
         return outcomes
 
+    def describe_running(self) -> Iterator[str]:
+        """Yield a line for each running item, the earliest first, with its place if the pool has reported one."""
+        store, running = self.producer.store, {}
+        for job_id, group in self._sent.items():
+            journal = replace(group.journal)
+            left = group.items[len(journal.read()) :]
+            if left and journal.deadline_ns is not None and not journal.has_ended:
+                running[left[0][0]] = job_id
+        for index, job_id in sorted(running.items()):
+            job = store.get(_QUEUE, job_id)
+            attempt = None if job is None else running_attempt(store, job)
+            yield f"batchq.map: item {index} (from 0) was running{_describe_attempt(attempt)}"
+
     def _read_notices(self) -> set[str]:
         """Return the ids of the groups that a worker has left. Raises a worker's WriteError."""
         saved, notified = self.runner.saved, set()
@@ -154,3 +169,10 @@ class Groups:
         error = JobDead(replace(job, id=f"{self._id}.{index}", args=arguments))
         error._hides_arguments = True
         return error
+
+
+def _describe_attempt(attempt: Running | None) -> str:
+    if attempt is None or attempt.place is None:
+        return ""
+    place = attempt.place
+    return f" for {span(attempt.running_ms or 0)}, in {place.brief if place.gil_held_ms else place.stack}"

@@ -1,5 +1,6 @@
 """`batchq.map` in real scripts."""
 
+import re
 import signal
 import sys
 import textwrap
@@ -10,6 +11,7 @@ import batchq
 from tests.support.dependencies import require
 from tests.support.mounts import small
 from tests.support.program import Program
+from tests.support.snippets import FAST_STATUS
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -34,6 +36,26 @@ def script(request, tmp_path):
         return done
 
     return run
+
+
+def test_interrupted_map_names_its_running_item_and_its_place(script):
+    source = """
+    from batchq.features.parallel.loop import Loop
+    def read_model():
+        threading.Event().wait()
+    def fit(shop):
+        if shop == 17:
+            read_model()
+    wait = Loop._wait
+    def wait_or_interrupt(loop):
+        if "read_model" in "".join(loop.groups.describe_running()):
+            batchq.features.parallel.loop.wait_for = lambda *_, **__: signal.raise_signal(signal.SIGINT)
+        wait(loop)
+    Loop._wait = wait_or_interrupt
+    list(batchq.map(fit, range(40), processes=1))
+    """
+    last_line = script(FAST_STATUS + textwrap.dedent(source), code=-signal.SIGINT).stderr.splitlines()[-1]
+    assert re.fullmatch(r"batchq.map: item 17 \(from 0\) was running for .+, in read_model \(.+ < fit \(.+", last_line)
 
 
 @pytest.mark.smoke
