@@ -36,6 +36,11 @@ def unpack_notes(whitespace: bytes) -> list[str]:
     return notes
 
 
+def size_without_notes(result: bytes) -> int:
+    """Return the size that counts towards every limit on results."""
+    return len(result.rstrip())
+
+
 def moved(note: str, whole: str, suffix: str = "") -> str:
     """Return a note for a result that has become the part of another value at the path `whole + suffix`."""
     where, _, fact = note.rpartition(":")

@@ -8,6 +8,7 @@ from datetime import date
 from decimal import Decimal
 from functools import partial
 
+import pydantic
 import pytest
 
 from batchq import ConfigError, Dead, ResultCode, State, current_job, fixed
@@ -190,6 +191,28 @@ def test_the_limits_of_a_job_count_earlier_attempts(app, harness, note, calls, m
     assert "'pause#3' would exceed the limit of 5" in error_of(app, harness, many)
     assert "'load#3' was used" in error_of(app, harness, large)
     assert calls == [0] * 3
+
+
+class Product(pydantic.BaseModel):
+    id: int
+    note: str | None = None
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_notes_of_results_do_not_count_towards_the_limit_of_a_job(app, harness, monkeypatch, resumes):
+    monkeypatch.setattr(attempt, "MAX_STEPS_BYTES", 100)
+
+    def fetch() -> Product:
+        return Product(id=1)
+
+    @app.job(result=True)
+    def load():
+        return [sorted(current_job().step("fetch", fetch).model_fields_set) for _ in range(4)]
+
+    harness.yield_at_checkpoints = resumes
+    ref = load.enqueue()
+    harness.run_pending()
+    assert ref.result(0) == [["id"]] * 4
 
 
 async def coroutine():
