@@ -35,10 +35,16 @@ def _mistakes_in_types(registry: Registry, options: Options, input_: Input, buil
     if not (options.envelope or input_.types.is_default or _has_annotations(registry, options.job)):
         return
     handler = input_.handler
-    if handler is not None and (left := [key for key in _left_as_text(input_, build) if _is_left_out(handler, key)]):
+    if handler is not None and (left := _never_converted(handler, input_, build)):
         yield Mistake("wrong_type", handler.name, _describe_text(handler, left, _reason_for_text(handler, left)))
     else:
         yield from _wrong_types(registry, islice(input_.sample.decoded_jobs(build), MAX_ROWS))
+
+
+def _never_converted(handler: HandlerSpec, input_: Input, build: Build) -> list[int | str]:
+    if handler.validate:
+        return []
+    return [key for key in _left_as_text(input_, build) if _is_left_out(handler, key)]
 
 
 def check_listed_types(input_: Input, build: Build) -> None:
@@ -46,12 +52,26 @@ def check_listed_types(input_: Input, build: Build) -> None:
     handler = input_.handler
     if handler is None or input_.types.converts or input_.types.follows_last_import:
         return
-    if left := [key for key in _left_as_text(input_, build) if not _is_left_out(handler, key)]:
+    # A worker that validates reads a listed column's standard spelling correctly, but cannot see another's separators.
+    listed_keys = _listed_arguments(input_) if handler.validate else set()
+    left = [key for key in _left_as_text(input_, build) if key not in listed_keys]
+    if left := [key for key in left if not _is_left_out(handler, key)]:
         reason = (
             "a list in --types (types= in Python) replaces the conversion. Leave it out, and annotate each parameter "
             "that needs a type."
         )
         raise ConfigError(f"{input_.source.shown}: nothing was enqueued. {_describe_text(handler, left, reason)}")
+
+
+def _listed_arguments(input_: Input) -> set[int | str]:
+    """Return the positions or keywords of the columns that a list in --types converts."""
+    types, parameters = input_.types.by_column, input_.column_map.parameters
+    columns = list(parameters) or input_.opened.names or list(input_.sample.numbers)
+    return {
+        position if input_.opened.positional else parameters.get(column, column)
+        for position, column in enumerate(columns)
+        if types.get(column, "str").removesuffix("?") != "str"
+    }
 
 
 def _has_annotations(registry: Registry, name: str | None) -> bool:
@@ -61,7 +81,7 @@ def _has_annotations(registry: Registry, name: str | None) -> bool:
 def _left_as_text(input_: Input, build: Build) -> list[int | str]:
     """Return the arguments of the first rows that stay text, although the handler expects converted ones."""
     handler, types = input_.handler, input_.types
-    if handler is None or handler.validate or not types.is_default:
+    if handler is None or not types.is_default:
         return []
     rows = islice(input_.sample.decoded_jobs(build), MAX_ROWS)
     keys = dict.fromkeys(key for row in rows for key in _text_arguments(row))

@@ -64,6 +64,16 @@ def test_column_with_both_marks_gets_no_advice_to_choose_one(shop):
     assert "--decimal" not in refusal.value.__notes__[0]
 
 
+@pytest.mark.parametrize("by_position", [{}, {"positional": True}], ids=["keywords", "positions"])
+def test_worker_that_validates_gets_no_cell_that_a_list_of_types_has_left_out(shop, by_position):
+    text = "n;price\n1;1.200\n2;2.450\n"
+    shop.deploy("n: int, price: Decimal", validate=True)
+    with pytest.raises(ConfigError, match="as text instead of the annotated type"):
+        shop.send(text, types="n:int", decimal="comma", **by_position)
+    shop.send(text, types="n:int,price:decimal", decimal="comma", **by_position)
+    assert shop.work() == [(1, 1200), (2, 2450)]
+
+
 def test_list_of_types_cannot_leave_an_annotated_cell_as_text(shop):
     with pytest.raises(
         ConfigError, match=r"receives paid as text .* a list in --types \(types= in Python\).* annotate each"
