@@ -2,10 +2,10 @@
 
 import pytest
 
-from batchq import App
+from batchq import App, BatchqError
 from batchq.core.storage.chunks import chunked
 from batchq.features.imports.reports import tracker
-from batchq.features.imports.reports.queries import ImportRecord
+from batchq.features.imports.reports.queries import ImportRecord, cancel_import, read_import
 from tests.support.imports import on
 
 REJECTED = range(3, 30, 4)
@@ -33,6 +33,33 @@ def test_slower_importer_cancels_nothing(place, run_on):
     with on("sending", lambda: run_on("second")):
         imported = run_on("first")
     assert_is_whole(place, imported)
+
+
+def test_import_whose_final_record_was_lost_is_not_cancelled(place, run_on, monkeypatch):
+    """After a failover, the batch can be closed although the writes just before that are missing."""
+    original = tracker.ImportTracker.finish
+
+    def finish_after_failover(self, end, queue):
+        self._store.close_batch(*self.record.batches[0])
+        original(self, end, queue)
+
+    monkeypatch.setattr(tracker.ImportTracker, "finish", finish_after_failover)
+    assert_is_whole(place, run_on("first"))
+
+
+def test_importer_that_saves_over_a_cancellation_stops(place, run_on, monkeypatch):
+    original = ImportRecord.save
+
+    def save_late(record, store):
+        if record.rows >= 15:
+            monkeypatch.setattr(ImportRecord, "save", original)
+            cancel_import(store, read_import(store, *record.batches[0]))
+        original(record, store)
+
+    monkeypatch.setattr(ImportRecord, "save", save_late)
+    with pytest.raises(BatchqError, match="cancelled"):
+        run_on("first")
+    assert place.jobs() == []
 
 
 def test_importer_that_saves_over_the_final_record_restores_it(place, run_on, monkeypatch):
