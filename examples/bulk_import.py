@@ -20,6 +20,7 @@ import random
 import sqlite3
 import sys
 from decimal import Decimal, InvalidOperation
+from functools import cache
 from pathlib import Path
 
 from batchq import App, BatchJob, State
@@ -36,15 +37,9 @@ def open_table() -> sqlite3.Connection:
     return table
 
 
-class Worker:
-    """Resources that the jobs of one worker process share."""
-
-    table: sqlite3.Connection
-
-
-@app.on_worker_start  # A test skips this, and sets Worker.table to its own database.
-def open_worker() -> None:
-    Worker.table = open_table()
+@cache  # Each worker connects on first use. A test replaces this function.
+def worker_table() -> sqlite3.Connection:
+    return open_table()
 
 
 @app.job(queue="orders", batch=500, linger=0.1, timeout=60)
@@ -58,8 +53,8 @@ def load(jobs: list[BatchJob]) -> None:
             # A retry cannot fix bad data, so fail this job and continue with the others.
             job.dead(f"order {number}: {amount!r} is not a valid amount")
     # A job can run twice if its worker dies. The primary key makes the second insert harmless.
-    with Worker.table:
-        Worker.table.executemany("INSERT OR IGNORE INTO orders VALUES (?, ?, ?)", orders)
+    with worker_table() as table:
+        table.executemany("INSERT OR IGNORE INTO orders VALUES (?, ?, ?)", orders)
 
 
 def make(path: str, count: int = 20_000) -> None:
