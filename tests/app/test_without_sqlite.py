@@ -7,7 +7,7 @@ from batchq.spool import drop
 from tests.support.dependencies import require
 from tests.support.program import Program
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 SCRIPT = """
 import importlib, sys

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.support.benchmarks import BENCHMARKS, DEADLINE_S, import_benchmark, smoke
+from tests.support.benchmarks import BENCHMARKS, import_benchmark, smoke
 from tests.support.dependencies import require
 from tests.support.rig import is_running
 from tests.support.waiting import until
@@ -41,7 +41,6 @@ NAMES = (
     "webhooks",
     "workflows",
 )
-pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
 
 
 @pytest.mark.parametrize(

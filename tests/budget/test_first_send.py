@@ -11,7 +11,7 @@ from tests.support.dependencies import require
 from tests.support.servers import flavours
 from tests.support.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 #: The most modules of batchq, slightly above the measured numbers. A commit that raises one must say why.
 BUDGETS = {"native": 184, "celery": 196}

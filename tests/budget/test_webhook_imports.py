@@ -7,7 +7,7 @@ import pytest
 from tests.support.dependencies import require
 from tests.support.program import Program
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 #: The most modules, slightly above the measured number. A commit that raises it must say why.
 BUDGET = 22

@@ -130,14 +130,12 @@ def run(rig, rng, server):
 
 
 @pytest.mark.process
-@pytest.mark.timeout(1200)
 def test_kills_reloads_and_outages_on_redis(durable_redis, rng):
     rig, server = durable_redis
     run(rig, rng, server)
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("rig", ["spool"], indirect=True)
 def test_kills_and_reloads_on_the_spool(rig, rng):
     run(rig, rng, None)

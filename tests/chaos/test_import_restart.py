@@ -34,7 +34,6 @@ def load(number, note):
 """
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "rows", [pytest.param(10_000, marks=pytest.mark.process), pytest.param(1_000_000, marks=pytest.mark.chaos)]
 )

@@ -22,9 +22,7 @@ def work():
 
 # Each wait has its own deadline, so the long run needs none for all its rounds together.
 @on_redis
-@pytest.mark.parametrize(
-    "rounds", [3, pytest.param(80, marks=[pytest.mark.chaos, pytest.mark.timeout(3600)])], ids=["short", "full"]
-)
+@pytest.mark.parametrize("rounds", [3, pytest.param(80, marks=pytest.mark.chaos)], ids=["short", "full"])
 def test_kill_during_a_reload_loses_no_job_and_uses_no_attempt(rig: Rig, rng: random.Random, rounds: int) -> None:
     rig.app(APP)
     # The lease outlasts the test, so only recovery from the scoreboard can release the jobs in time.

@@ -27,7 +27,7 @@ SHORT = Size(800, 8)
 FULL = Size(20_000, 40)
 SIZES = [
     pytest.param(SHORT, id="short"),
-    pytest.param(FULL, id="full", marks=[pytest.mark.slow, pytest.mark.timeout(700)]),
+    pytest.param(FULL, id="full", marks=pytest.mark.slow),
 ]
 
 APP = """

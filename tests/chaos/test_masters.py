@@ -68,9 +68,7 @@ def disturb(rig: Rig, pools: list[Pool], stopped: set[int], rng: random.Random) 
 
 
 @pytest.mark.slow_variants("spool")
-@pytest.mark.parametrize(
-    "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.chaos, pytest.mark.timeout(400)])], ids=["short", "full"]
-)
+@pytest.mark.parametrize("seconds", [3.0, pytest.param(60.0, marks=pytest.mark.chaos)], ids=["short", "full"])
 def test_each_job_completes_once_despite_random_signals(rig: Rig, rng: random.Random, seconds: float) -> None:
     seconds = float(os.environ.get("CHAOS_SECONDS") or seconds) if seconds < 60 else seconds
     rig.app(APP)

@@ -161,9 +161,7 @@ def run_command(rig: Rig, *command: str) -> None:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize(
-    "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.chaos, pytest.mark.timeout(400)])], ids=["short", "full"]
-)
+@pytest.mark.parametrize("seconds", [3.0, pytest.param(60.0, marks=pytest.mark.chaos)], ids=["short", "full"])
 def test_copy_of_a_spool_completes_every_accepted_job_after_random_kills(
     tmp_path: Path, servers: Servers, rng: random.Random, seconds: float
 ) -> None:

@@ -65,7 +65,7 @@ def deployment(tmp_path, prefix, starts_processes):
         yield rig, server, stack.enter_context(App(server.url, prefix=prefix, fallback=None))
 
 
-@pytest.mark.parametrize("jobs", [60, pytest.param(1000, marks=[pytest.mark.chaos, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("jobs", [60, pytest.param(1000, marks=pytest.mark.chaos)])
 def test_saved_steps_do_not_repeat_and_signals_arrive_once_in_order(deployment, rng, jobs):
     rig, server, app = deployment
     # One pool runs a job at a time in each worker, and the other uses threads and tasks.

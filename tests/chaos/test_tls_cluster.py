@@ -21,7 +21,7 @@ from tests.support.servers import Server, flavours, free_port
 from tests.support.topology import Cluster
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 OUTAGE_S = 60
 ROWS = 600

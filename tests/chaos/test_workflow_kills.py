@@ -58,9 +58,7 @@ def submit_random(app, queues, rng):
 
 
 @pytest.mark.slow_variants("spool|cluster")
-@pytest.mark.parametrize(
-    ("rounds", "graphs"), [(2, 15), pytest.param(20, 50, marks=[pytest.mark.chaos, pytest.mark.timeout(1800)])]
-)
+@pytest.mark.parametrize(("rounds", "graphs"), [(2, 15), pytest.param(20, 50, marks=pytest.mark.chaos)])
 def test_random_workflows_complete_each_step_once_despite_kills(deployment, rng, rounds, graphs):
     rig, app, queues = deployment
     options = ("-q", ",".join(queues), "--lease", "3s", "--max-crashes", "1000", "--max-lost", "1000")

@@ -7,9 +7,7 @@ from tests.support.pool_commands import app_on, call, key, server_of
 from tests.support.rig import Rig
 
 
-@pytest.mark.parametrize(
-    ("rounds", "size"), [(1, 200), pytest.param(5, 20_000, marks=[pytest.mark.slow, pytest.mark.timeout(500)])]
-)
+@pytest.mark.parametrize(("rounds", "size"), [(1, 200), pytest.param(5, 20_000, marks=pytest.mark.slow)])
 def test_only_dead_jobs_and_counters_remain_after_retention(rig: Rig, rounds: int, size: int) -> None:
     rig.app(POOL_APP)
     options = ("--result-keep", "500ms", "--remember", "500ms")

@@ -106,7 +106,7 @@ def test_concurrent_requeue_all_commands_requeue_each_job_once(rig: Rig) -> None
     )
 
 
-@pytest.mark.parametrize("size", [20_000, pytest.param(500_000, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
+@pytest.mark.parametrize("size", [20_000, pytest.param(500_000, marks=pytest.mark.slow)])
 @needs_proc
 def test_pool_keeps_running_jobs_during_an_import_with_bounded_memory(
     serve: Callable[..., Server], rig_on: Callable[..., Rig], size: int

@@ -12,6 +12,8 @@ from batchq.features import outbox
 from batchq.features.tasks import describe_features
 from tests.support.pools import on_spool
 
+pytestmark = pytest.mark.cold
+
 SOURCE = """
 with open("imports", "a") as file:
     file.write("x")

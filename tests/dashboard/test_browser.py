@@ -27,7 +27,7 @@ from tests.support.steps import add_handlers
 from tests.support.waiting import until
 
 __all__ = ["browser", "page"]
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.process
 
 
 @contextmanager

@@ -32,7 +32,6 @@ for text, vector in connect().execute("SELECT text, vector FROM vectors"):
 """
 
 
-@pytest.mark.timeout(600)
 def test_first_start_downloads_the_model_without_a_warning(tmp_path):
     require("onnxruntime", "tokenizers", "huggingface_hub")
     site = Program(
@@ -46,7 +45,6 @@ def test_first_start_downloads_the_model_without_a_warning(tmp_path):
     assert " warning " not in log
 
 
-@pytest.mark.timeout(600)
 def test_every_text_is_embedded_or_reported(tmp_path):
     require("onnxruntime", "tokenizers", "huggingface_hub")
     files = {name: (EXAMPLE / name).read_text() for name in ("embeddings.py", "texts.csv")}

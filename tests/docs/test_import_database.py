@@ -25,7 +25,6 @@ def download(tmp_path):
         server.shutdown()
 
 
-@pytest.mark.timeout(300)
 def test_bad_row_fails_alone_and_a_download_is_loaded(tmp_path, postgres, download):
     page = Page(pools={"warehouse:app": "warehouse.py"})
     with Reader(tmp_path, page, {"https://example.org": download}) as reader:
@@ -39,7 +38,6 @@ def test_bad_row_fails_alone_and_a_download_is_loaded(tmp_path, postgres, downlo
     assert failed[3:] == ("2", "Bo Chen", "-4.10")
 
 
-@pytest.mark.timeout(300)
 def test_feed_makes_the_table_equal_the_second_file(tmp_path, postgres):
     with Reader(tmp_path, Page(pools={"shop:app": "shop.py"}), {}) as reader:
         reader.env |= postgres.env

@@ -22,7 +22,7 @@ from tests.support.waiting import DEADLINE_S
 from tests.support.workbooks import xlsx
 
 __all__ = ["browser", "page", "rig"]
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 #: The pools' entry point. An importer stops after each new chunk for as long as the file `hold` exists.
 APP = """

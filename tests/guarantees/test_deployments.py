@@ -15,7 +15,7 @@ from batchq import App, BatchqError, State, current_job, fixed
 from batchq.client.waits import needs_deployment
 
 CHANGES = ("add", "remove", "rename", "move")
-SEEDS = [14, pytest.param(500, marks=(pytest.mark.chaos, pytest.mark.timeout(3600)))]
+SEEDS = [14, pytest.param(500, marks=pytest.mark.chaos)]
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from tests.support.pools import on_spool
 from tests.support.rig import Rig
 from tests.support.snippets import override
+
+pytestmark = pytest.mark.cold
 
 THREADS = """
 import logging, random

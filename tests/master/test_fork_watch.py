@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.pools import on_spool
 
+pytestmark = pytest.mark.cold
+
 APP = """
 import multiprocessing
 from concurrent.futures import ThreadPoolExecutor

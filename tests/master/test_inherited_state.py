@@ -15,7 +15,7 @@ from tests.support.rig import opened
 from tests.support.servers import free_port
 from tests.support.snippets import override
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 RECORD = """
 def record(text):

@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.cold
+
 #: These take megabytes of memory, and synchronous handlers do not need them.
 UNWANTED = (
     "asyncio",

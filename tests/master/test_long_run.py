@@ -40,7 +40,6 @@ def memory(pool: Pool) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_two_hundred_thousand_jobs_leave_memory_flat(rig: Rig) -> None:
     total, chunk = 200_000, 400
     rig.app(APP + SMALL_ERROR_CACHE)

@@ -16,6 +16,8 @@ from tests.support.rig import Rig, is_running
 from tests.support.startup import python_path
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.cold
+
 APP = """
 @app.job(backoff=fixed(0.2))
 def run(seconds):

@@ -238,9 +238,7 @@ def claimers(board: Scoreboard) -> int:
 
 
 @on_redis
-@pytest.mark.parametrize(
-    "reloads", [2, pytest.param(60, marks=[pytest.mark.chaos, pytest.mark.timeout(3600)])], ids=["short", "full"]
-)
+@pytest.mark.parametrize("reloads", [2, pytest.param(60, marks=pytest.mark.chaos)], ids=["short", "full"])
 def test_reloads_under_load_run_each_job_once_and_keep_capacity(rig: Rig, reloads: int) -> None:
     write(rig, "1")
     n = 3

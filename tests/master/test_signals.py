@@ -206,9 +206,7 @@ NON_STOPPING_SIGNALS = (
 
 
 @on_redis
-@pytest.mark.parametrize(
-    "number", [40, pytest.param(2000, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
-)
+@pytest.mark.parametrize("number", [40, pytest.param(2000, marks=pytest.mark.slow)], ids=["short", "full"])
 def test_signals_in_any_order_and_number_disturb_no_job(rig: Rig, number: int) -> None:
     seed = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(2**31))
     print(f"CHAOS_SEED={seed}")

@@ -2,10 +2,14 @@
 
 import signal
 
+import pytest
+
 from tests.support.pools import on_spool
 from tests.support.rig import Rig
 from tests.support.servers import free_port
 from tests.support.snippets import override
+
+pytestmark = pytest.mark.cold
 
 NOOP = "@app.job\ndef noop(): note('S')\n"
 

@@ -163,7 +163,7 @@ def finish(folder: Path) -> None:
 
 
 @pytest.mark.slow_variants("50")
-@pytest.mark.parametrize("kills", [15, 50, pytest.param(1000, marks=[pytest.mark.chaos, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize("kills", [15, 50, pytest.param(1000, marks=pytest.mark.chaos)])
 @pytest.mark.process
 def test_killed_processes_lose_nothing_and_finish_nothing_twice(tmp_path: Path, kills: int) -> None:
     SpoolStore(tmp_path / "s").close()

@@ -12,17 +12,12 @@ from tests.support.servers import flavours, free_port
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 
 
-#: Only detects a hang. The largest smoke runs need about 40 s of CPU, and may get a tenth of a core.
-DEADLINE_S = 900
-
-
 def smoke(name: str, tmp: Path, *options: str) -> list[str]:
     """Run the benchmark and return the lines that it prints."""
     done = subprocess.run(
         [sys.executable, str(BENCHMARKS / f"{name}.py"), "--smoke", "--server", flavours()[0], *options],
         capture_output=True,
         text=True,
-        timeout=DEADLINE_S,
         # The benchmark must ignore the user's settings, so this URL is unreachable.
         env=os.environ | {"TMPDIR": str(tmp), "BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0"},
         check=False,

@@ -20,6 +20,7 @@ from tests.support.forked import run_forked
 from tests.support.servers import Servers, flavours
 from tests.support.startup import python_path
 from tests.support.waiting import DEADLINE_S
+from tests.support.warm import is_cold
 
 BATCHQ = (sys.executable, "-m", "batchq")
 
@@ -93,7 +94,7 @@ def here(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def run(here: Path, url: str, starts_processes: None) -> Run:
+def run(request: pytest.FixtureRequest, here: Path, url: str, starts_processes: None) -> Run:
     """A function that runs `batchq ARGS...` in an empty folder, by default on the test's spool.
 
     Pass `only_parses=True` to a `start` or `demo` that ends before it starts a pool. It then needs no new interpreter.
@@ -112,7 +113,8 @@ def run(here: Path, url: str, starts_processes: None) -> Run:
         variables = environment(**({"BATCHQ_URL": url} | own | (env or {})))
         # A master re-executes its interpreter, and other variables may affect how the interpreter starts.
         starts_master = not only_parses and {"start", "demo"} & set(args)
-        if not python and not starts_master and all(name.startswith("BATCHQ_") for name in env or {}):
+        needs_interpreter = python or starts_master or is_cold(request.node)
+        if not needs_interpreter and all(name.startswith("BATCHQ_") for name in env or {}):
             code, out, err = run_forked(args, data, here, variables, DEADLINE_S)
             return CommandResult(code, out.decode(), err.decode())
         done = subprocess.run(

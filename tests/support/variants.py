@@ -1,6 +1,7 @@
 """A pytest plugin that divides a test's variants between the default set, the gate and the matrix.
 
 A variant is marked for its store only if that comes from a shared fixture, and another variant stands for it.
+Every slow test gets the time limit SLOW_TIMEOUT_S. Only a seeded test has its own, which applies to each seed.
 """
 
 import re
@@ -13,8 +14,8 @@ from tests.support.servers import FLAVOURS
 STORE_FIXTURES = ("backend", "place", "rig", "any_url")
 #: In these folders, the store itself is the subject.
 ON_BOTH_STORES = ("tests/chaos/", "tests/contract/", "tests/stores/")
-#: Only ends a hung test. A slow one can need a minute of CPU time, and get a tenth of a core.
-SLOW_TIMEOUT_S = 1200
+#: Only ends a hung test. A slow one can need minutes of CPU time, and get a tenth of a core.
+SLOW_TIMEOUT_S = 3600
 
 
 def seeds(count, *, in_gate):

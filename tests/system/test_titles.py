@@ -10,6 +10,8 @@ import pytest
 from batchq.system import titles
 from tests.support.rig import Rig
 
+pytestmark = pytest.mark.cold
+
 APP = """
 @app.job
 def gated():

@@ -15,7 +15,6 @@ OPTIONS = {
 }
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.process
 @pytest.mark.parametrize("checker", [pytest.param("mypy", marks=pytest.mark.slow), "pyright"])
 def test_type_checker_accepts_valid_calls_and_rejects_invalid_ones(tmp_path, checker):

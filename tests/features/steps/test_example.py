@@ -44,7 +44,6 @@ def store(request, servers, prefix, tmp_path):
     return nodes.url, prefix
 
 
-@pytest.mark.timeout(300)
 def test_no_request_is_refused_and_no_document_is_lost(store, tmp_path):
     (url, prefix), port, log = store, free_port(), tmp_path / "requests"
     files = {path.name: path.read_text() for path in EXAMPLE.glob("*.py")}

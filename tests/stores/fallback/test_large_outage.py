@@ -130,7 +130,6 @@ class Calls:
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.timeout(0)  # Its total time depends on the machine. It fails if the pool stops making progress.
 def test_pool_forwards_a_large_spool(redis_server, prefix, tmp_path):
     if not has_commit(BASELINE):
         pytest.skip("needs git and the history of the releases")

@@ -212,7 +212,7 @@ def count_files(folder: Path) -> int:
     return len(os.listdir(folder))
 
 
-@pytest.mark.parametrize("size", [400, pytest.param(100_000, marks=[pytest.mark.slow, pytest.mark.timeout(1000)])])
+@pytest.mark.parametrize("size", [400, pytest.param(100_000, marks=pytest.mark.slow)])
 def test_concurrent_masters_and_forwarders_forward_a_backlog_once(
     redis_rig: Rig, size: int, redis_down: dict[str, str]
 ) -> None:

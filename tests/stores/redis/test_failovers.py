@@ -124,7 +124,6 @@ def test_replica_that_is_down_is_not_waited_for(flavour, request):
     assert topology.nodes[1].client.llen(PENDING) == 1
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "failovers", [pytest.param(2, marks=pytest.mark.process), pytest.param(20, marks=pytest.mark.chaos)]
 )
