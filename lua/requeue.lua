@@ -1,8 +1,9 @@
 -- Makes dead or retained jobs ready again, with new attempt budgets and no deadline. Their tokens keep growing.
--- A delayed job with new arguments only gets those.
+-- A waiting job with new arguments only gets those.
 --
 -- ARGV  the journal entry that discards all steps, and for each job: its id; to replace its arguments, the SHA-1 of its
---       row and a new row, or else '' and ''; and a journal entry that says where it restarts, or ''
+--       row and a new row, or else '' and ''; a journal entry that says where it restarts, or ''; and the token
+--       with which it was seen pending, or ''
 --
 -- Returns for each job 'ok', 'refused', 'unknown', 'superseded', or {the id of the job that holds its unique key}.
 local replies = require('replies')
@@ -50,12 +51,18 @@ end
 
 local requeued, previous, missing = {}, {dead = {}, completed = {}}, {}
 
-local function requeue(id, digest, edited, restart)
-  local stays_delayed = edited and rows.exists(id) and redis.call('ZSCORE', K.delayed, id)
-  if not stays_delayed and not rows.has_ended(id) then return rows.exists(id) and 'refused' or 'unknown' end
+-- A job that has kept the token with which it was pending has not been claimed since.
+local function is_waiting(id, pending_token)
+  if not rows.exists(id) or rows.has_ended(id) then return false end
+  return redis.call('ZSCORE', K.delayed, id) or (redis.call('HGET', K.attempts, id) or '0') == pending_token
+end
+
+local function requeue(id, digest, edited, restart, pending_token)
+  local keeps_waiting = edited and is_waiting(id, pending_token)
+  if not keeps_waiting and not rows.has_ended(id) then return rows.exists(id) and 'refused' or 'unknown' end
   local row = rows.read(id)
   if edited and redis.sha1hex(row) ~= digest then return 'refused' end
-  if stays_delayed then
+  if keeps_waiting then
     rows.replace(id, edited)
     redis.call('HDEL', K.checkpoints, id)
     return 'ok'
@@ -93,9 +100,9 @@ check_types(K.attempts, K.delayed)
 
 meta.allow_writes()
 local results = {}
-for n = 2, #ARGV, 4 do
-  local id, digest, edited, restart = unpack(ARGV, n, n + 3)
-  results[#results + 1] = requeue(id, digest, edited ~= '' and edited, restart ~= '' and restart)
+for n = 2, #ARGV, 5 do
+  local id, digest, edited, restart, pending_token = unpack(ARGV, n, n + 4)
+  results[#results + 1] = requeue(id, digest, edited ~= '' and edited, restart ~= '' and restart, pending_token)
 end
 finish.delete(missing)
 if in_use[K.batched] then

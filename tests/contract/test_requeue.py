@@ -167,3 +167,16 @@ def test_each_job_gets_its_own_new_arguments_and_a_damaged_job_is_refused(store)
         ([1], {"to": "old"}, 3, 1),
     ]
     assert store.purge(Q, State.DEAD, ["damaged"]) == 1
+
+
+def test_pending_job_is_edited_only_if_no_worker_has_claimed_it_since(store: Store) -> None:
+    def edit(number: int, token: int | None) -> list[ResultCode]:
+        return store.requeue("default", ["a"], {"a": Edit([number], pending_token=token)}).codes
+
+    store.enqueue("default", [NewJob("a", pack_row("work", [1]), given=True)])
+    assert (edit(2, None), edit(3, 0)) == ([ResultCode.REFUSED], [ResultCode.OK])
+    assert store.get("default", "a").state is State.PENDING
+    store.register("default", "w", 60_000)
+    store.claim("default", "w", 1, 0)
+    assert edit(4, 0) == [ResultCode.REFUSED]
+    assert store.get("default", "a").args == [3]

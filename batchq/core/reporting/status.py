@@ -25,7 +25,11 @@ def delaying_error(job: Job) -> dict[str, Any] | None:
 
 def needs_deployment(job: Job) -> Literal["unknown_handler", "bad_arguments", "changed_steps"] | None:
     """Return the cause if a worker has postponed this job because its code cannot run it."""
-    error = delaying_error(job) if job.state is State.DELAYED else None
+    return _cause_of_parking(job) if job.state is State.DELAYED else None
+
+
+def _cause_of_parking(job: Job) -> Literal["unknown_handler", "bad_arguments", "changed_steps"] | None:
+    error = delaying_error(job)
     if error is None or error.get("attempt") != 0 or "delay_ms" not in error:
         return None
     if error.get("kind") == StepsMismatch.__name__:
@@ -34,8 +38,10 @@ def needs_deployment(job: Job) -> Literal["unknown_handler", "bad_arguments", "c
 
 
 def is_editable(job: Job) -> bool:
-    """Whether the job is dead, or parked for its arguments before its first step."""
-    return job.state is State.DEAD or (needs_deployment(job) == "bad_arguments" and not job.has_steps)
+    """Whether the job is dead, or parked for its arguments before its first step, even if its next check is due."""
+    if job.state in (State.DELAYED, State.PENDING):
+        return _cause_of_parking(job) == "bad_arguments" and not job.has_steps
+    return job.state is State.DEAD
 
 
 def intended_handler(job: Job) -> str | None:
