@@ -48,7 +48,7 @@ def write_rows(path: Path, count: int) -> None:
 def ours(url: str, path: Path, rows: int) -> Imported:
     """One `batchq import`, as a process of its own."""
     with tempfile.TemporaryDirectory(dir=path.parent) as states:
-        command = [sys.executable, "-m", "batchq", "import", str(path), "--job", "load", "--json"]
+        command = [sys.executable, "-m", "batchq", "import", str(path), "--job", "load", "--no-check", "--json"]
         environment = os.environ | {"BATCHQ_URL": url, "BATCHQ_FALLBACK": "false"}
         began = time.perf_counter()
         process = subprocess.Popen(

@@ -49,7 +49,7 @@ def dashboard(
 ) -> int:
     """Serve a web dashboard for queues, jobs, failures and workers.
 
-    It needs only the store. If an app is configured, the form that enqueues jobs lists its handlers. Without --auth, it
+    It needs only the store, but can enqueue and edit only the jobs of the app in BATCHQ_APP. Without --auth, it
     prints an address with a token, which stays valid after a restart. Access from other machines requires --auth.
 
     \b

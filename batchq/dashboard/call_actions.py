@@ -6,7 +6,6 @@ from typing import Any, Literal
 from batchq.client.refs import JobRef
 from batchq.core.formats.states import ResultCode, State
 from batchq.core.formats.steps import requeue_entry
-from batchq.core.handlers.registry import DEFAULT_QUEUE
 from batchq.core.reporting.masking import digest
 from batchq.core.reporting.status import is_editable
 from batchq.dashboard import run_again
@@ -23,7 +22,6 @@ _STEPS: tuple[Literal["keep", "discard"], ...] = ("keep", "discard")
 
 def enqueue(context: Context) -> ActionResult:
     app, params, name = context.app, context.params, context.required("job")
-    app.registry.check_handled(name, params.get("queue", DEFAULT_QUEUE))
     form = ArgumentForm(app.registry, name)
     arguments = form.read(context.form)
     delay = timedelta(milliseconds=context.duration_ms("delay")) if "delay" in params else None
@@ -34,8 +32,7 @@ def enqueue(context: Context) -> ActionResult:
         args, kwargs = split({key: one.value for key, one in arguments.items()})
         options: dict[str, Any] = {"queue": params.get("queue"), "priority": priority, "delay": delay}
         ref = app.enqueue(name, args, kwargs, job_id=job_id, when_full="raise", **options)
-    result = _describe(ref, job_id)
-    return result if name in app.registry else _with_omissions(result, "the handler's options or checks")
+    return _describe(ref, job_id)
 
 
 def enqueue_again(context: Context) -> ActionResult:
@@ -49,15 +46,7 @@ def enqueue_again(context: Context) -> ActionResult:
     if len(copy.row) > app.settings.max_payload_bytes:
         raise JobTooLarge(f"This job takes {len(copy.row)} bytes, but max_payload is {app.settings.max_payload_bytes}.")
     sent_id, created, spooled = app.producer.send_one(job.queue, copy, "raise")
-    result = _describe(JobRef(app, sent_id, job.queue, created=created, spooled=spooled), job_id)
-    is_complete = job.job in app.registry or app.store.get(job.queue, job.id) is not None
-    return result if is_complete else _with_omissions(result, "its priority, which the history lacks")
-
-
-def _with_omissions(result: ActionResult, omitted: str) -> ActionResult:
-    if not result.changed:
-        return result
-    return result._replace(message=f"{result.message} Without the app's code, it was made without {omitted}.")
+    return _describe(JobRef(app, sent_id, job.queue, created=created, spooled=spooled), job_id)
 
 
 def _ended_job(context: Context) -> Job:

@@ -5,7 +5,8 @@ import pytest
 from batchq import App
 from batchq.admin.checks import backlogs
 from batchq.admin.checks.inspection import Inspection
-from batchq.admin.checks.problems import list_problems, run_checks
+from batchq.admin.checks.problems import list_problems, run_checks, without_repeats
+from batchq.core.handlers.finding import Finding
 from batchq.core.reporting.places import Place
 from batchq.features.history import samples
 from batchq.job import NewJob, pack_row
@@ -81,6 +82,11 @@ def test_pending_jobs_are_explained_by_the_workers_of_their_queue(app, jobs, bac
     assert names_job == (HUNG in workers and expected in (["long_job"], ["busy_workers"]))
     app.pause("default")
     assert set(kinds(app)) <= {"paused", "quiet_pools"}
+
+
+def test_people_read_of_a_hung_job_once_although_it_holds_up_several_queues():
+    found = [Finding("warn", "workers", "", "", "long_job", queue, job) for queue, job in ("a1", "b1", "c2")]
+    assert [(one.queue, one.subject) for one in without_repeats(found)] == [("a", "1"), ("c", "2")]
 
 
 def test_hung_job_that_holds_a_limit_is_named(app, jobs, backend):

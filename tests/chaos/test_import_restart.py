@@ -61,7 +61,7 @@ def test_every_row_is_accounted_for(rows, tmp_path):
             return app.store.stats("default").totals
 
         pool = batchq("start", "-n", "8", "tasks:app")
-        importer = batchq("import", "rows.csv", "--job", "load", "--max-pending", limit)
+        importer = batchq("import", "--no-check", "rows.csv", "--job", "load", "--max-pending", limit)
         until((tmp_path / "blocked").is_symlink, "a worker blocks in its job", 300)
         os.kill(int(os.readlink(tmp_path / "blocked")), signal.SIGKILL)
         server.kill()

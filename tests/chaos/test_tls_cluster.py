@@ -166,7 +166,18 @@ def test_no_accepted_work_is_lost_and_healthy_queues_go_on(cluster, certificate,
         app.save_schedule(app.call("tick").options(queue=healthy), name="stored", every=0.5, args=["stored"])
         rows = [f"row-{number}" for number in range(ROWS)]
         (tmp_path / "rows.csv").write_text("\n".join(["name", *rows, ""]))
-        command = [sys.executable, "-m", "batchq", "import", "rows.csv", "--job", "load", "-q", failing_over]
+        command = [
+            sys.executable,
+            "-m",
+            "batchq",
+            "import",
+            "--no-check",
+            "rows.csv",
+            "--job",
+            "load",
+            "-q",
+            failing_over,
+        ]
         subprocess.run(command, cwd=tmp_path, env=rig.env(**env), check=True, capture_output=True)
         load = Load(app, queues)
         load.until(lambda: len(load.workflows) >= 15 and {"declared", "stored"} <= set(ran()), "everything runs")

@@ -48,14 +48,35 @@ def test_enqueue_uses_the_handler_and_checks_the_call(run):
     run("enqueue", "crm_synk").ended(2, "did you mean crm_sync?", "--no-check")
     run("enqueue", "crm_sync", "--args", "[1, 2]").ended(2, "too many positional arguments")
     run("enqueue", "crm_synk", "--no-check").ended(0)
-    run("enqueue", "of_another_app", "-q", "billing", "--max-attempts", "unlimited").ended(0)
+    run("enqueue", "of_another_app", "-q", "billing").ended(2, "--app", "--no-check")
+    run("enqueue", "of_another_app", "-q", "billing", "--max-attempts", "unlimited", "--no-check").ended(0)
     run("enqueue", "crm_sync", "--no-check").ended(0)
     assert pending(run) == {"sync": 1, "default": 2, "billing": 1}
 
 
-def test_enqueue_warns_if_the_app_is_not_on_this_host(run, here):
+def test_enqueue_is_refused_if_the_app_is_not_on_this_host(run, here):
     (here / "shop.py").unlink()
-    run("enqueue", "crm_sync").ended(0, "warning", "shop: no such module")
+    run("enqueue", "crm_sync").ended(2, "shop: no such module", "--no-check")
+    run("enqueue", "crm_sync", "--no-check").ended(0)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("enqueue", "crm_sync", "--args", "[7]"),
+        ("import", "users.csv", "--job", "crm_sync"),
+        ("requeue", "dead", "--kwargs", '{"user": 7}'),
+    ],
+    ids=lambda command: command[0],
+)
+def test_job_is_created_or_edited_only_with_the_handlers_code(run, here, scene, command):
+    scene.dead("dead", "sync", "crm_sync")
+    (here / "pyproject.toml").unlink()
+    run(*command, env={"BATCHQ_APP": ""}).refused(2, "--app", "--no-check")
+    assert not any(pending(run).values())
+    run(*command, "--app", "shop:app", "--no-check").refused(2, "--no-check does not use the app")
+    run(*command, "--app", "shop:app", *(["--args", "[]"] if "requeue" in command else [])).ended(0)
+    assert pending(run)["sync"]
 
 
 def test_import_uses_the_handler_and_checks_the_name(run):

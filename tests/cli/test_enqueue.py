@@ -194,6 +194,5 @@ def test_invalid_handler_name_is_refused(run: Run, name: str) -> None:
     run("enqueue", name).refused(2, "NAME")
 
 
-@pytest.mark.parametrize("command", ["enqueue", "jobs"])
-def test_missing_app_option_names_the_variable(run, command):
-    run(command, "--app", "tasks:app").refused(2, "has no option --app", "BATCHQ_APP")
+def test_missing_app_option_names_the_variable(run):
+    run("jobs", "--app", "tasks:app").refused(2, "has no option --app", "BATCHQ_APP")

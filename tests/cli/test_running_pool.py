@@ -120,7 +120,7 @@ def test_pool_keeps_running_jobs_during_an_import_with_bounded_memory(
     rig.start(n=2)
     peak = 0
     process = subprocess.Popen(
-        [sys.executable, "-m", "batchq", "import", "rows.ndjson", "--job", "work", "-q", "bulk"],
+        [sys.executable, "-m", "batchq", "import", "--no-check", "rows.ndjson", "--job", "work", "-q", "bulk"],
         cwd=rig.folder,
         env=rig.env(),
         stdout=subprocess.DEVNULL,

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.commands import unchecked
 from tests.support.forked import run_forked
 from tests.support.startup import python_path
 from tests.support.waiting import DEADLINE_S
@@ -142,6 +143,8 @@ class Deployment:
 
     def cli(self, *args, codes=(0,)):
         runs_current_code = self.env["PYTHONPATH"] == python_path() or not self.site.exists()
+        if runs_current_code:
+            args = unchecked(args, self.env, self.folder)
         if not runs_current_code or "start" in args:
             return self.python("-m", "batchq", *args, codes=codes)
         code, out, err = run_forked([str(arg) for arg in args], b"", self.folder, self.env, DEADLINE_S)

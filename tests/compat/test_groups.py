@@ -24,8 +24,11 @@ def test_0_2_import_resumes_with_its_policy_and_its_envelope_keys(deployment, ap
     (deployment.folder / "rows.ndjson").write_text("[1]\n[2]\n")
     (deployment.folder / "jobs.ndjson").write_text('{"job":"a","group":"g"}\n{"job":"b"}\n')
 
-    def import_both():
-        for flags in (["rows.ndjson", "--job", "load", "--app", "keyed:app"], ["jobs.ndjson", "--envelope"]):
+    def import_both(*without_app):
+        for flags in (
+            ["rows.ndjson", "--job", "load", "--app", "keyed:app"],
+            ["jobs.ndjson", "--envelope", *without_app],
+        ):
             command = [sys.executable, "-m", "batchq", "import", *flags, "--json"]
             done = subprocess.run(command, cwd=deployment.folder, env=deployment.env, capture_output=True, check=False)
             summary = json.loads(done.stdout.splitlines()[-1])
@@ -34,5 +37,5 @@ def test_0_2_import_resumes_with_its_policy_and_its_envelope_keys(deployment, ap
     deployment.install_commit(V0_2)
     assert list(import_both()) == [(2, 0, 0), (1, 0, 1)]
     deployment.use_current_code()
-    assert list(import_both()) == [(0, 2, 0), (0, 1, 1)]
+    assert list(import_both("--no-check")) == [(0, 2, 0), (0, 1, 1)]
     assert [job.job for job in app.jobs(state=State.PENDING)] == ["load", "load", "b"]

@@ -1,7 +1,7 @@
 """The form for arguments gives a handler exactly what was typed, in its annotated type."""
 
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import wraps
@@ -13,6 +13,7 @@ from pydantic import BaseModel
 
 from batchq import Dead
 from batchq.core.formats.states import ResultCode, State
+from batchq.job import NewJob, pack_row
 
 ENQUEUE = "/enqueue?job=take"
 
@@ -172,19 +173,6 @@ def test_only_a_parked_job_is_edited_while_it_is_delayed(app, jobs):
     assert calls == [Decimal(2)]
 
 
-def test_without_the_handler_a_job_is_edited_as_json_and_keeps_its_types(app, jobs, client):
-    @app.job(queue="billing")
-    def charge(price: Decimal):
-        raise Dead("declined")
-
-    ref = charge.enqueue(Decimal("2.50"))
-    jobs.run_pending()
-    app.registry.clear()
-    assert "must be a JSON list" in client.send_form(f"/job?id={ref.id}", args="1").text
-    assert client.send_form(f"/job?id={ref.id}", args='["3.50"]').is_success
-    assert (ref.get().args, ref.get().typed) == (["3.50"], (0,))
-
-
 def test_a_field_that_is_not_changed_keeps_a_value_that_does_not_fit_its_annotation(app, jobs, client):
     calls = []
 
@@ -248,3 +236,34 @@ def test_a_decorator_that_takes_another_type_needs_a_signature(app, jobs, client
 def test_the_field_for_bytes_names_its_encoding(app, client):
     add_take(app, bytes)
     assert "value bytes, as Base64" in client.text(ENQUEUE)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "advice"),
+    [(Plan, "Use one of: 'pro'"), (Literal["m", "s"], "Use one of: 'm', 's'"), (timedelta, "such as 10m")],
+)
+def test_wrong_value_gets_advice(app, client, annotation, advice):
+    add_take(app, annotation)
+    assert advice in client.send_form(ENQUEUE, value="other").json()["errors"]["arg.value"]
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("10m", 600), ("250ms", 0.25), ("PT1H", 3600)])
+def test_duration_is_read_as_the_delay_is(app, jobs, client, text, seconds):
+    calls = add_take(app, timedelta)
+    assert client.send_form(ENQUEUE, value=text).is_success
+    jobs.run_pending()
+    assert calls == [timedelta(seconds=seconds)]
+
+
+def test_parked_job_can_be_edited_while_it_waits_for_its_next_check(app, jobs, backend, client):
+    calls = add_take(app, int)
+    app.store.enqueue("default", [NewJob("parked", pack_row("take", [], {"old": 1}), given=True)])
+    jobs.run_pending()
+    url, fields = client.form("/job?id=parked")
+    backend.advance(120_000)
+    app.store.promote("default")
+    assert app.get("parked").state is State.PENDING
+    assert client.form("/job?id=parked")[0] == url
+    assert client.submit(url, **fields | {"arg.value": "7", "kwargs": ""}).is_success
+    jobs.run_pending()
+    assert calls == [7]

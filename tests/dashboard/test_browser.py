@@ -58,6 +58,27 @@ def test_signal_form_sends_one_signal_for_a_double_click(app, page):
         assert [(one.name, one.value) for one in app.steps(ref.id).signals] == [("approval", {"by": "finance"})]
 
 
+def test_refresh_keeps_what_was_typed_into_the_form_of_a_job_that_moves_on(app, page):
+    with app.testing() as jobs, mounted(app, page):
+        ref = app.die.enqueue("first")
+        jobs.run_pending()
+        page.goto(f"{page.url}job?id={ref.id}")
+        page.click("summary:text('Edit and requeue')")
+        page.fill(".argument textarea", "typed")
+        app.requeue(ref.id)
+        page.evaluate("refresh({ isPoll: true })")
+        assert page.inner_text("#live") == "Paused"
+        page.click("text=Requeue with these arguments")
+        page.wait_for_selector("#toast.bad")
+        assert page.input_value(".argument textarea") == "typed"
+
+
+def test_old_data_is_not_called_live(app, page):
+    with app.testing(), mounted(app, page):
+        shown = page.evaluate("readAt -= 83000, showStatus(), document.querySelector('#live').textContent")
+        assert re.fullmatch(r"Delayed · \d+\w old", shown)
+
+
 def test_live_updates_keep_state_and_actions_work_by_keyboard(app, page):
     with app.testing() as jobs, mounted(app, page):
         app.die.enqueue_many([(HTML,)] * 30)

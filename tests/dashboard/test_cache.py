@@ -1,6 +1,8 @@
 """The dashboard's cache of query results."""
 
 from batchq.dashboard import cache
+from batchq.dashboard.context import Context
+from batchq.errors import StoreUnavailable
 
 
 def test_slow_query_is_cached_in_proportion_to_its_duration(monkeypatch):
@@ -18,3 +20,20 @@ def test_slow_query_is_cached_in_proportion_to_its_duration(monkeypatch):
     assert results.get("key", query, 0) == (1101, 0)
     now[0] += 100
     assert results.get("key", query, 120) == (1202, 0)
+
+
+def test_result_from_before_an_outage_is_not_reused(app, jobs, client, monkeypatch):
+    def dead_jobs():
+        return client.get("/failures.json", headers={"X-Batchq-Poll": "1"}).json()["rows"]
+
+    def fail(_):
+        raise StoreUnavailable("down")
+
+    monkeypatch.setattr(cache, "MIN_AGE_S", 100)
+    assert dead_jobs() == []
+    with monkeypatch.context() as outage:
+        outage.setattr(Context, "now_ms", property(fail))
+        assert client.get("/failures").status_code == 503
+    app.die.enqueue("x")
+    jobs.run_pending()
+    assert len(dead_jobs()) == 1

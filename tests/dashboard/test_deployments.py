@@ -58,7 +58,9 @@ def test_browser_acts_through_a_tls_proxy_with_a_password(tmp_path, browser):
     port = free_port()
     with App(f"spool:{tmp_path / 'spool'}") as app:
         app.pause("default")
-    with serving(tmp_path, "dashboard", "--auth", "env:LOGIN", LOGIN="operator:a long password") as address:
+    (tmp_path / "shop.py").write_text("import batchq\napp = batchq.App()\napp.job(name='welcome')(lambda *args: None)")
+    variables = {"LOGIN": "operator:a long password", "BATCHQ_APP": "shop:app"}
+    with serving(tmp_path, "dashboard", "--auth", "env:LOGIN", **variables) as address:
         block = f"""
             listen 127.0.0.1:{port} ssl; ssl_certificate {SERVER_PEM}; ssl_certificate_key {SERVER_PEM};
             location /jobs/ {{ proxy_pass {address.rstrip("/")}/; proxy_set_header Host $http_host; }}

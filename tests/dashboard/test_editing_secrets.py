@@ -167,27 +167,22 @@ def test_values_cannot_move_to_new_positions_without_the_code(app):
     assert calls == ["ann"]
 
 
-def test_form_without_the_code_keeps_a_mask_and_loses_no_digit(app, client):
-    @app.job(name="pay")
-    def pay(user: str, password: str, amount: Decimal):
-        raise Dead("refused")
+@pytest.mark.parametrize(("action", "is_dead"), [("edit", True), ("run-again", False)])
+def test_job_has_no_form_without_its_handlers_code(app, client, action, is_dead):
+    @app.job(name="pay", result=True)
+    def pay(user: str, password: str):
+        if is_dead:
+            raise Dead("refused")
 
     with app.testing() as jobs:
-        pay.options(job_id="one").enqueue("ann", SECRET, Decimal("3.50"))
+        pay.options(job_id="one").enqueue("ann", SECRET)
         jobs.run_pending()
+        url, _ = client.form(PAGE)
         app.registry.clear()
-        url, fields = client.form(PAGE)
-        assert "would lose digits" in client.submit(url, **fields | {"args": '["bob", "***", 4.10]'}).text
-        assert client.submit(url, **fields | {"args": '["bob", "***", "4.10"]'}).is_success
-        assert app.get("one").args == ["bob", SECRET, "4.10"]
-
-
-def test_job_with_a_group_runs_again_without_the_code_only_unchanged(app, client):
-    with app.testing() as jobs:
-        app.job(name="bill", result=True, group=lambda shop: shop)(lambda shop: None).options(job_id="one").enqueue("a")
-        jobs.run_pending()
-        app.registry.clear()
-        url, fields = client.form(PAGE)
-        assert "BATCHQ_APP" in client.submit(url, **fields | {"args": '["b"]'}).text
-        assert client.submit(url, **fields).is_success
-        assert [(job.args, job.group) for job in app.jobs(state="pending")] == [(["a"], "a")]
+        for page in (PAGE, "/enqueue", "/enqueue?job=pay"):
+            assert "<textarea" not in client.html(page)
+            assert "BATCHQ_APP" in client.text(page)
+        for reply in (client.submit(url, args='["bob", "x", "new"]'), client.submit("/actions/enqueue", job="pay")):
+            assert (reply.status_code, "BATCHQ_APP" in reply.text) == (400, True)
+        assert action in url
+        assert [job.args for job in app.jobs()] == [["ann", SECRET]]

@@ -189,6 +189,7 @@ settings.configure(
 )
 django.setup()
 app = App("memory:")
+app.job(name="send")(lambda *args: None)
 urlpatterns = [mount("ops/job-queue", Dashboard(app, auth=lambda request: request.COOKIES.get("user")))]
 client, async_client = Client(enforce_csrf_checks=True), AsyncClient()
 assert client.get("/ops/job-queue/").status_code == 403

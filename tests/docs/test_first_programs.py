@@ -272,7 +272,7 @@ def test_pool_refuses_a_connection_that_workers_would_share(project):
     with socket.create_server(("127.0.0.1", 0)) as service:
         connect = f"import socket\nconnection = socket.create_connection({service.getsockname()})"
         project.write("tasks.py", GREETING + connect)
-        assert "on_worker_start" in project.run("batchq start -n 2 --burst", code=2)
+        assert "on first use" in project.run("batchq start -n 2 --burst", code=2)
 
 
 WAL = """

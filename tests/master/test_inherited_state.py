@@ -37,7 +37,7 @@ def records(rig):
 def refusal(rig, **env):
     pool = rig.start(ready=False, **env)
     assert pool.wait() == 2
-    assert all(remedy in pool.log() for remedy in ("on_worker_start", "--no-preload", "pass --preload"))
+    assert all(remedy in pool.log() for remedy in ("on first use", "--no-preload", "pass --preload"))
     return pool.log()
 
 

@@ -2,9 +2,10 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -65,6 +66,17 @@ def environment(**more: str) -> dict[str, str]:
     return kept | {"LC_ALL": "C.UTF-8", "PYTHONPATH": python_path()} | more
 
 
+def unchecked(args: Sequence[str], env: Mapping[str, str], folder: Path) -> tuple[str, ...]:
+    """Add --no-check to a command that creates or edits jobs, if its test has no app. BATCHQ_APP="" prevents that."""
+    is_edit = args[:1] == ("requeue",) and not {"--args", "--kwargs"}.isdisjoint(args)
+    names_app = "BATCHQ_APP" in env or not {"--app", "--no-check"}.isdisjoint(args)
+    project = folder / "pyproject.toml"
+    has_app = names_app or (project.exists() and re.search(r"\bapp *=", project.read_text(errors="replace")))
+    if has_app or not (is_edit or args[:1] in (("enqueue",), ("import",))):
+        return tuple(args)
+    return args[0], "--no-check", *args[1:]
+
+
 Run = Callable[..., CommandResult]
 
 
@@ -111,6 +123,7 @@ def run(request: pytest.FixtureRequest, here: Path, url: str, starts_processes: 
         # An import keeps its state beside the `spool` setting, whose default is outside the test's folder.
         own = {"BATCHQ_SPOOL": str(here / "import-state")} if args[:1] in (("import",), ("imports",)) else {}
         variables = environment(**({"BATCHQ_URL": url} | own | (env or {})))
+        args = unchecked(args, variables, here)
         # A master re-executes its interpreter, and other variables may affect how the interpreter starts.
         starts_master = not only_parses and {"start", "demo"} & set(args)
         needs_interpreter = python or starts_master or is_cold(request.node)

@@ -26,7 +26,7 @@ from batchq.features.imports.send.part import InputRun
 from batchq.job import Job
 from batchq.stores.factory import open_store
 from tests.support import ROOT
-from tests.support.commands import CommandResult, environment
+from tests.support.commands import CommandResult, environment, unchecked
 from tests.support.forked import run_forked
 from tests.support.pools import STORES, url_of
 from tests.support.servers import Servers
@@ -49,10 +49,11 @@ class ImportFolder:
         return environment(**(mine | more))
 
     def command(self, *args: str) -> list[str]:
-        return [sys.executable, "-m", "batchq", *args]
+        return [sys.executable, "-m", "batchq", *unchecked(args, self.env(), self.folder)]
 
     def run(self, *args: str, stdin: bytes = b"", **env: str) -> CommandResult:
         """Run `batchq ARGS...` in the folder."""
+        args = unchecked(args, self.env(**env), self.folder)
         if {"-", "/dev/stdin", "--app", "start"}.isdisjoint(args):
             out, err = (io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True) for _ in range(2))
             environ = patch.dict(os.environ, self.env(**env), clear=True)
@@ -63,7 +64,7 @@ class ImportFolder:
             code, stdout, stderr = run_forked(args, stdin, self.folder, self.env(**env), DEADLINE_S)
             return CommandResult(code, stdout.decode(), stderr.decode())
         done = subprocess.run(
-            self.command(*args),
+            [sys.executable, "-m", "batchq", *args],
             input=stdin,
             capture_output=True,
             timeout=DEADLINE_S,

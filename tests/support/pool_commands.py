@@ -18,7 +18,7 @@ from batchq.cli import main
 from batchq.cli.group import cli
 from batchq.core.formats.states import State
 from batchq.job import Job
-from tests.support.commands import CommandResult
+from tests.support.commands import CommandResult, unchecked
 from tests.support.ledger import Entry
 from tests.support.rig import Rig
 from tests.support.spools import fork
@@ -40,6 +40,7 @@ def call(rig: Rig, *args: str, stdin: str | bytes = "", **env: str) -> CommandRe
     or if `env` configures Python. Tests of an unavailable store should set BATCHQ_ENQUEUE_TIMEOUT.
     """
     environ = rig.env(**env)
+    args = unchecked(args, environ, rig.folder)
     needs_interpreter = args[0] in ("start", "check") or any(name.startswith("PYTHON") for name in env)
     cli.get_command(click.Context(cli), args[0])
 

@@ -103,7 +103,9 @@ def test_accepted_job_is_synced_to_disk_before_the_command_succeeds(
     rig: Rig, jobs: str, redis_down: dict[str, str]
 ) -> None:
     (rig.folder / "rows.ndjson").write_text('{"n": 1}\n' * 100)
-    args = ["enqueue", "work"] if jobs == "one" else ["import", "rows.ndjson", "--job", "work"]
+    args = (
+        ["enqueue", "work", "--no-check"] if jobs == "one" else ["import", "rows.ndjson", "--job", "work", "--no-check"]
+    )
     if rig.kind == "spool":
         code, lines = traced(rig, *args)
         assert code == 0
@@ -130,7 +132,7 @@ def test_accepted_job_is_synced_to_disk_before_the_command_succeeds(
 def test_enqueue_fails_if_fsync_fails(rig: Rig, redis_down: dict[str, str]) -> None:
     env = {} if rig.kind == "spool" else redis_down
     assert call(rig, "enqueue", "work", **env).code == 0
-    code, _ = traced(rig, "enqueue", "work", inject="fsync,fdatasync:error=EIO", **env)
+    code, _ = traced(rig, "enqueue", "work", "--no-check", inject="fsync,fdatasync:error=EIO", **env)
     assert code not in (0, 2)
     if rig.kind != "spool":
         inbox = rig.folder / "fallback" / "inbox"
@@ -428,8 +430,8 @@ def test_files_with_job_data_are_created_private_even_with_umask_0(rig: Rig, red
     (rig.folder / "rows.csv").write_text("a,b\n1,2\n3\n")
     calls = "openat,mkdir,mkdirat,mknod,mknodat,rename,link"
     runs: list[tuple[list[str], int, dict[str, str]]] = [
-        (["enqueue", "work"], 0, redis_down if rig.kind != "spool" else {}),
-        (["import", "rows.csv", "--job", "work"], 1, {}),
+        (["enqueue", "work", "--no-check"], 0, redis_down if rig.kind != "spool" else {}),
+        (["import", "rows.csv", "--job", "work", "--no-check"], 1, {}),
         (["start", "app:app", "-n", "1", "--burst", "--pid-file", "pool.pid"], 0, {"BATCHQ_FALLBACK": "0"}),
     ]
     # Use a spool that does not exist yet, so that its creation is traced.

@@ -108,7 +108,7 @@ def test_doctor_blames_the_replicas_and_not_the_permissions(serve, app_on, short
 def test_enqueue_command_reports_why_it_spooled(serve, spool):
     url = serve().url.replace("//", "//user:wrong@")
     env = os.environ | {"BATCHQ_URL": url, "BATCHQ_SPOOL": str(spool), "BATCHQ_FALLBACK_EPHEMERAL": "true"}
-    command = [sys.executable, "-m", "batchq", "enqueue", "work"]
+    command = [sys.executable, "-m", "batchq", "enqueue", "--no-check", "work"]
     done = subprocess.run(command, env=env | {"BATCHQ_ENQUEUE_TIMEOUT": "60s"}, capture_output=True, text=True)
     assert done.returncode == 0
     assert "password" in done.stderr.partition("waits in this host's spool")[2]
@@ -210,7 +210,18 @@ def test_import_fails_until_its_rows_are_confirmed(serve, tmp_path):
     def run_import(timeout):
         settings = {"URL": primary.url, "ENQUEUE_CONFIRM": "replicas:1", "ENQUEUE_TIMEOUT": timeout, "SPOOL": "spool"}
         env = os.environ | {f"BATCHQ_{name}": value for name, value in settings.items()}
-        command = [sys.executable, "-m", "batchq", "import", "rows.csv", "--job", "work", "--retry-for", "0"]
+        command = [
+            sys.executable,
+            "-m",
+            "batchq",
+            "import",
+            "--no-check",
+            "rows.csv",
+            "--job",
+            "work",
+            "--retry-for",
+            "0",
+        ]
         return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
 
     failed = run_import("2s")

@@ -174,7 +174,7 @@ def test_repeated_script_flushes_do_not_affect_a_pool_or_an_import(serve: Serve,
     rig.app(APP + ALWAYS_SHORT)
     pool = rig.start(n=2)
     (rig.folder / "rows.ndjson").write_text("".join(f'{{"n": {n}}}\n' for n in range(1500)))
-    command = [sys.executable, "-m", "batchq", "import", "rows.ndjson", "--job", "work"]
+    command = [sys.executable, "-m", "batchq", "import", "--no-check", "rows.ndjson", "--job", "work"]
     bulk = subprocess.Popen(
         command,
         cwd=rig.folder,

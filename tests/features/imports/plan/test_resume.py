@@ -63,7 +63,7 @@ def test_killed_import_enqueues_each_row_once(place, points):
     count = 240 * (points[-1] + 4)
     args, seen = write_numbered_rows(place, count), []
     for point in points:
-        command = [sys.executable, "-c", KILL_SCRIPT, str(point), "import", *args]
+        command = [sys.executable, "-c", KILL_SCRIPT, str(point), "import", "--no-check", *args]
         assert subprocess.run(command, cwd=place.folder, env=place.env()).returncode == -signal.SIGKILL
         seen += enqueued_numbers(place)
         if ids := [job.id for job in place.jobs()]:
@@ -111,7 +111,7 @@ def test_import_interrupted_in_0_1_resumes_with_the_parsing_rules_of_0_1(spool):
     ):
         name = Path(file).stem
         args = (file, "--job", "echo", "-q", name, *options)
-        command = [sys.executable, "-c", KILL_SCRIPT, "3", "import", *args]
+        command = [sys.executable, "-c", KILL_SCRIPT, "3", "import", "--no-check", *args]
         subprocess.run(command, cwd=spool.folder, env=spool.env(PYTHONPATH=str(deployment.site)))
         # A clean file keeps its idempotency keys, so it resumes even without the state file.
         state = ("--state-dir", "new") if name == "clean" else ()

@@ -127,7 +127,7 @@ def test_memory_stays_bounded_for_huge_records(spool: ImportFolder) -> None:
     )
     for name, rows in (("many.ndjson", 5002), ("bomb.ndjson.gz", 1)):
         done = subprocess.run(
-            [sys.executable, "-c", script, "import", name, "--job", "echo", "--dry-run"],
+            [sys.executable, "-c", script, "import", "--no-check", name, "--job", "echo", "--dry-run"],
             cwd=spool.folder,
             env=spool.env(),
             capture_output=True,

@@ -172,7 +172,7 @@ def test_columns_match_parameters_in_json_and_errors_list_both_sides(app):
     ):
         with pytest.raises(ConfigError, match=message):
             app.import_file("a.csv", "load", **options)
-    dry = app.import_file("a.csv", "load", rename={"name": "full_name"}, types={"id": "int"}, dry_run=True)
+    dry = app.import_file("a.csv", "load", rename={"name": "full_name"}, dry_run=True)
     assert dry.summary.first_jobs[0]["kwargs"] == {"id": 2, "full_name": "Bo", "balance": "3", "joined": "2026-01-31"}
     assert len(app.loaded) == 1
 
@@ -314,9 +314,9 @@ def test_numbers_in_a_corrected_workbook_do_not_need_the_decimal_comma(app):
 
 
 def test_dry_run_warns_about_rows_that_the_worker_would_refuse(app):
-    write("c.csv", "id;full_name;balance;joined\n1;A;1;31.01.2026\n2;B;2;01.02.2026\n")
-    with pytest.warns(UserWarning, match=r"line 3 .* kwargs.joined|1 rows would fail") as warnings:
-        app.import_file("c.csv", "load", dry_run=True, types="id:int")
+    write("c.csv", "id;full_name;balance;joined\n1;A;1;31.01.2026\n2,5;B;2;01.02.2026\n")
+    with pytest.warns(UserWarning, match=r"line 3 .* kwargs.id|1 rows would fail") as warnings:
+        app.import_file("c.csv", "load", dry_run=True, types="id:decimal,balance:decimal,joined:day")
     assert len(warnings) == 2
 
 
