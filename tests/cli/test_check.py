@@ -153,7 +153,7 @@ def test_commands_use_the_apps_store_when_no_url_is_set(run: Run, shop: Path, tm
     own = f"spool:{tmp_path / 'own'}"
     (shop / "owner.py").write_text(f"from batchq.app import App\napp = App({own!r})\n")
     env = {"BATCHQ_URL": "", "BATCHQ_APP": "owner:app"}
-    run("enqueue", "deliver", env=env).ended(0)
+    run("enqueue", "deliver", "--no-check", env=env).ended(0)
     assert run("status", "--json", env=env).ended(0).json["store"]["url"] == own
     run("status", env={"BATCHQ_URL": "", "BATCHQ_APP": "nothing:app"}).ended(3, "--url")
 

@@ -111,7 +111,7 @@ def test_import_interrupted_in_0_1_resumes_with_the_parsing_rules_of_0_1(spool):
     ):
         name = Path(file).stem
         args = (file, "--job", "echo", "-q", name, *options)
-        command = [sys.executable, "-c", KILL_SCRIPT, "3", "import", "--no-check", *args]
+        command = [sys.executable, "-c", KILL_SCRIPT, "3", "import", *args]
         subprocess.run(command, cwd=spool.folder, env=spool.env(PYTHONPATH=str(deployment.site)))
         # A clean file keeps its idempotency keys, so it resumes even without the state file.
         state = ("--state-dir", "new") if name == "clean" else ()
