@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from batchq import App, Dead
+from batchq.features.imports.feed.actions import find_feed, mark_restored
 from batchq.features.imports.feed.key_file import VERSION
 
 from .snapshot import DATA
@@ -52,28 +53,54 @@ class Feed:
         return path
 
 
+def replace_keys(path, recording):
+    with closing(sqlite3.connect(path)) as db:
+        lanes = db.execute("SELECT lane, number FROM imports").fetchall()
+    path.unlink()
+    with closing(sqlite3.connect(path)) as db, db:
+        db.executescript((DATA / recording).read_text(encoding="utf-8"))
+        # The lanes are random, and tie the file to the imports in the store.
+        db.executemany("UPDATE imports SET lane = ? WHERE number = ?", lanes)
+
+
 @pytest.mark.parametrize("version", range(1, VERSION + 1))
 def test_next_file_runs_only_what_differs_from_the_recorded_keys(version, tmp_path):
     feed = Feed(tmp_path)
     with feed.app.testing() as jobs:
-        path = feed.run(jobs, *NIGHTS)
-        with closing(sqlite3.connect(path)) as db:
-            lanes = db.execute("SELECT lane, number FROM imports").fetchall()
-        path.unlink()
-        with closing(sqlite3.connect(path)) as db, db:
-            db.executescript((DATA / f"feed-keys-{version}.sql").read_text(encoding="utf-8"))
-            # The lanes are random, and tie the file to the imports in the store.
-            db.executemany("UPDATE imports SET lane = ? WHERE number = ?", lanes)
+        replace_keys(feed.run(jobs, *NIGHTS), f"feed-keys-{version}.sql")
         feed.run(jobs, "2030-01-01,Zoë,1.50\n2030-01-02,a,2\n2030-01-03,a,1\n2030-01-06,closed,1\n")
     assert feed.calls == [("remove", 4, "a"), ("remove", 5, "a"), ("save", 3, "a"), ("save", 6, "closed")]
 
 
+def accept_and_repeat(feed, jobs):
+    """Import the nights so that the key file remembers a completed removal and an accepted row."""
+    feed.run(jobs, *NIGHTS)
+    feed.app.accept_feed("prices")
+    return feed.run(jobs, NIGHTS[-1])
+
+
+@pytest.mark.parametrize("version", range(1, VERSION + 1))
+def test_recorded_removal_is_repeated_after_a_restore_and_a_recorded_row_stays_accepted(version, tmp_path):
+    feed = Feed(tmp_path)
+    with feed.app.testing() as jobs:
+        replace_keys(accept_and_repeat(feed, jobs), f"feed-keys-{version}-removed.sql")
+        mark_restored(jobs.store, find_feed(jobs.store, "prices"), 1000)
+        feed.run(jobs, NIGHTS[-1])
+        assert [one.why for one in feed.app.feeds()] == ["1 dead job"]
+    assert [call for call in feed.calls if call[0] == "remove"] == [("remove", 3, "a")]
+
+
 def record():
-    with tempfile.TemporaryDirectory() as folder:
-        feed = Feed(Path(folder))
-        with feed.app.testing() as jobs, closing(sqlite3.connect(feed.run(jobs, *NIGHTS))) as db:
-            lines = [*db.iterdump(), f"PRAGMA user_version = {VERSION};", ""]
-    (DATA / f"feed-keys-{VERSION}.sql").write_text("\n".join(lines), encoding="utf-8")
+    """Write the recordings that are missing. The others must stay as their release wrote them."""
+    for suffix, run in (("", lambda feed, jobs: feed.run(jobs, *NIGHTS)), ("-removed", accept_and_repeat)):
+        recording = DATA / f"feed-keys-{VERSION}{suffix}.sql"
+        if recording.exists():
+            continue
+        with tempfile.TemporaryDirectory() as folder:
+            feed = Feed(Path(folder))
+            with feed.app.testing() as jobs, closing(sqlite3.connect(run(feed, jobs))) as db:
+                lines = [*db.iterdump(), f"PRAGMA user_version = {VERSION};", ""]
+        recording.write_text("\n".join(lines), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -135,7 +135,7 @@ def test_requeued_removal_leaves_the_child_behind(estate, is_refused_meanwhile):
     assert estate.state().startswith("current")
     estate.down.clear()
     estate.requeue()
-    assert estate.state() == "incomplete: a feed that it follows has added or removed records since its import"
+    assert estate.state() == "incomplete: buildings has added or removed records since its import"
 
 
 @given(due="0 6 * * *")
