@@ -305,19 +305,35 @@ class Family:
 
     def step(self, jobs):
         actions = [self.parent.night, self.child.night] * 3
-        actions += [self.requeue, self.repeat_child, self.back_up, self.restore, self.repair, self.use_other_folder]
+        actions += [self.requeue, self.repeat_child, self.cascade, self.back_up, self.restore, self.use_other_folder]
         self.rng.choice(actions)(jobs)
         self.parent.check_state()
 
-    def requeue(self, jobs):
-        self.parent.failure_rate = self.child.failure_rate = self.rng.choice([0, 0.5])
-        self.app.requeue(self.parent.some_ids("dead"))
+    def requeue(self, jobs, *, everything=False):
+        self.parent.failure_rate = self.child.failure_rate = 0 if everything else self.rng.choice([0, 0.5])
+        self.app.requeue([job.id for job in self.app.jobs(state="dead") if everything or self.parent.chance(0.5)])
         self.parent.work(jobs, 60)
 
     def repeat_child(self, jobs):
         self.child.failure_rate = 0
         self.child.run_import()
         self.child.work(jobs, 60)
+
+    def cascade(self, jobs):
+        """A parent leaves for one night, and the child's file stays the same. The removal may need a requeue."""
+        parent = self.parent
+        self.repair(jobs)
+        key = self.rng.choice(sorted(parent.source))
+        grade = parent.source.pop(key)
+        parent.failure_rate = self.rng.choice([0, 1, 1])
+        for _ in range(2):
+            parent.export(is_clean=True)
+            parent.run_import()
+            parent.work(jobs, 60)
+            self.repeat_child(jobs)
+            self.requeue(jobs, everything=True)
+            self.repeat_child(jobs)
+            parent.source[key] = grade
 
     def back_up(self, jobs):
         self.backup = (jobs.store.now_ms(), [dict(world.target) for world in self.worlds])
@@ -379,6 +395,7 @@ def test_related_feeds_are_current_only_while_their_targets_equal_their_files(se
         family.back_up(jobs)
         for _ in range(NIGHTS):
             family.step(jobs)
+        family.cascade(jobs)
         family.repair(jobs)
         calls = [world.calls for world in family.worlds]
         family.repair(jobs)
