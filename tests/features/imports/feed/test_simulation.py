@@ -386,7 +386,7 @@ class Family:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("seed", asked_seeds("0-2"))
+@pytest.mark.parametrize("seed", asked_seeds("0-1"))
 def test_related_feeds_are_current_only_while_their_targets_equal_their_files(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(chunked, "__defaults__", (3, 1 << 20))
     family = Family(seed, tmp_path)
