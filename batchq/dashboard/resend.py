@@ -1,4 +1,4 @@
-"""The actions that do what `batchq resend` does: for one webhook delivery, and for the row of an endpoint or host."""
+"""The actions that do what `batchq resend` does: on a delivery's page, and in the row of an endpoint or host."""
 
 from batchq.client import deliveries
 from batchq.core.formats.states import State
@@ -16,15 +16,22 @@ _CLOSES = "Any open circuit of the endpoint or its host is closed."
 
 
 def resend_delivery(context: Context) -> ActionResult | ConfirmationPrompt:
-    job = context.raw_store.get(context.queue, context.required("id"))
-    if job is None:
-        raise ConfigError("This delivery is no longer in the store.")
-    if job.job not in context.app.registry.deliveries:
-        raise ConfigError(_NEEDS_APP)
+    job = _require_delivery(context)
     if "count" not in context.params:
         again = "The receiver has already accepted it. " if job.state is State.COMPLETED else ""
         return ConfirmationPrompt("Send this webhook now?", again + _CLOSES, {"count": 1})
     return _send(context, deliveries.with_earlier_events(context.raw_store, [job]))
+
+
+def resend_dead(context: Context) -> ActionResult | ConfirmationPrompt:
+    """Send the dead deliveries of a delivery's endpoint. An endpoint that refuses each event has no row of a limit."""
+    job = _require_delivery(context)
+    asked_ms = context.number("before", context.now_ms)
+    jobs = [one for one in deliveries.dead_to_same_endpoint(context.raw_store, job) if one.since_ms <= asked_ms]
+    if "count" in context.params or not jobs:
+        return _send(context, jobs)
+    detail = f"This endpoint has {plural(len(jobs), 'dead webhook')}. {_CLOSES} For a period, use batchq resend."
+    return ConfirmationPrompt("Send these webhooks now?", detail, {"count": len(jobs), "before": asked_ms})
 
 
 def resend_endpoint(context: Context) -> ActionResult | ConfirmationPrompt:
@@ -46,6 +53,15 @@ def resend_endpoint(context: Context) -> ActionResult | ConfirmationPrompt:
         f"24 hours. {_CLOSES} For another period, use batchq resend."
     )
     return ConfirmationPrompt("Send these webhooks now?", clean(detail), {"count": len(jobs), "before": asked_ms})
+
+
+def _require_delivery(context: Context) -> Job:
+    job = context.raw_store.get(context.queue, context.required("id"))
+    if job is None:
+        raise ConfigError("This delivery is no longer in the store.")
+    if job.job not in context.app.registry.deliveries:
+        raise ConfigError(_NEEDS_APP)
+    return job
 
 
 def _send(context: Context, jobs: list[Job]) -> ActionResult:

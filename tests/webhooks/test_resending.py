@@ -196,6 +196,19 @@ def test_page_of_a_delivery_resends_it_in_any_state(app, harness, network):
             assert sent_events(harness, network) == [event]
 
 
+@pytest.mark.parametrize("endpoint", ["acme:1", URL])
+def test_page_of_a_dead_delivery_resends_the_dead_ones_of_its_endpoint(app, harness, network, endpoint):
+    customers, refused = Customers(app, **OPTIONS), [f"evt-{n}" for n in range(30)]
+    have_outage(customers, harness, network, f"{URL}/other", {"other": 400})
+    have_outage(customers, harness, network, endpoint, {"good": 200} | dict.fromkeys(refused, 400))
+    label = "Resend all to this endpoint"
+    with connect(app) as client:
+        assert "Resend" not in client.text("/limits")
+        assert label not in client.text("/job?queue=webhooks&id=good:acme:1")
+        assert client.press("/job?queue=webhooks&id=evt-7:acme:1", label) == "Sending 30 webhooks now."
+    assert sent_events(harness, network) == refused
+
+
 def test_dashboard_without_the_app_does_not_resend(url):
     with App(url) as app:
         Customers(app).deliver.publish("acme", {1: URL}, {}, event_id="evt")
