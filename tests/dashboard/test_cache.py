@@ -30,10 +30,10 @@ def test_result_from_before_an_outage_is_not_reused(app, jobs, client, monkeypat
         raise StoreUnavailable("down")
 
     monkeypatch.setattr(cache, "MIN_AGE_S", 100)
+    app.die.enqueue("x")
     assert dead_jobs() == []
     with monkeypatch.context() as outage:
         outage.setattr(Context, "now_ms", property(fail))
         assert client.get("/failures").status_code == 503
-    app.die.enqueue("x")
     jobs.run_pending()
     assert len(dead_jobs()) == 1
