@@ -185,10 +185,10 @@ def check_jobs(reader: Reader, receiver: Receiver) -> None:
     app = reader.namespace["app"]
     with contextlib.redirect_stdout(io.StringIO()) as out, app.testing(inline=True):
         reader.namespace["add"].options(max_attempts=1).enqueue(1, None)
-        assert "db" not in reader.namespace
-        reader.namespace["connect"]()
-        assert reader.namespace["db"].execute("SELECT 1").fetchone() == (1,)
-        reader.namespace["disconnect"]()
+        assert "folder" not in reader.namespace
+        reader.namespace["create_folder"]()
+        reader.namespace["delete_folder"]()
+        assert not Path(reader.namespace["folder"].name).exists()
     assert "of add is dead: max_attempts" in out.getvalue()
 
 

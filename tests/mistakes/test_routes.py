@@ -129,7 +129,7 @@ def send_files(app, command):
     for name, *flags in [
         ("csv", "rows.csv"),
         ("handler_types", "rows.csv", "--types", "handler"),
-        ("validated_csv", "rows.csv", "--types", "line:json"),
+        ("validated_csv", "rows.csv"),
         ("pack", "rows.csv", "--pack"),
         ("ndjson", "rows.ndjson"),
         ("xlsx", "rows.xlsx"),

@@ -138,7 +138,7 @@ def test_handler_signature_converts_and_checks_rows(spool: ImportFolder) -> None
     done = spool.imported(rows, "--job", "load", "--app", "tasks:app")
     assert (done["enqueued"], done["rejected"]) == (1, 2)
     assert spool.jobs("typed")[-1].args == [1, True, None, [], "x"]
-    spool.run("import", name, "--job", "nobody", "--types", "handler", "--app", "tasks:app").ended(1, "nobody")
+    spool.run("import", name, "--job", "nobody", "--types", "handler", "--app", "tasks:app").refused(2, "nobody")
 
 
 def test_rows_become_positional_arguments(spool: ImportFolder) -> None:
