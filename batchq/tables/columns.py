@@ -99,8 +99,9 @@ class Column:
             decimals = min(decimals, self._modifier)
         if decimals < 0:
             return None
+        takes_empty_text = self.empty_value == "" and (self.choices is None or "" in self.choices)
         return CellRule(
-            may_be_empty=not is_key and (not self.is_required or self.empty_value == ""),
+            may_be_empty=not is_key and (takes_empty_text or not self.is_required),
             is_key=is_key,
             choices=self.choices,
             length=self._modifier if self.is_text else None,

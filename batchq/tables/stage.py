@@ -87,16 +87,18 @@ class Stage:
             for reason, positions in page:
                 yield reason, orjson.loads(positions)
 
-    def missing(self) -> Iterator[list[list[Any]]]:
-        layout = self._layout
-        key = self._as_json(lambda name: f"t.{layout.columns[name].sql}")
-        is_listed = f"EXISTS (SELECT FROM {_STAGE} s WHERE {layout.same_key})"
-        for page in self._pages(f"SELECT {key} FROM {self._records()} AND NOT {is_listed}"):
+    def absent(self, limit: int | None) -> Iterator[list[list[Any]]]:
+        key = self._as_json(lambda name: f"t.{self._layout.columns[name].sql}")
+        for page in self._pages(f"SELECT {key} FROM {self._absent()} LIMIT {limit or 'ALL'}"):
             yield [orjson.loads(cells) for (cells,) in page]
 
-    def count_records(self) -> int:
-        [(count,)] = self._cursor.execute(f"SELECT count(*) FROM {self._records()}")
-        return int(count)
+    def count_records(self) -> tuple[int, int]:
+        query = f"SELECT (SELECT count(*) FROM {self._records()}), (SELECT count(*) FROM {self._absent()})"
+        [(records, absent)] = self._cursor.execute(query)
+        return records, absent
+
+    def _absent(self) -> str:
+        return f"{self._records()} AND NOT EXISTS (SELECT FROM {_STAGE} s WHERE {self._layout.same_key})"
 
     def _records(self) -> str:
         """No file can list a record whose key is NULL, so that is never the handler's."""

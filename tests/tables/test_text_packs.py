@@ -72,5 +72,5 @@ def test_text_and_values_give_the_same_result(shop, monkeypatch, seed):
     as_values = load()
     assert (as_text[0], as_values[0]) == ("[{", "[[")
     assert as_text[1:] == as_values[1:]
-    assert len(plain) > 20
+    assert len(plain) > 100
     assert len(as_text[1]) + len(as_text[2]) == 400

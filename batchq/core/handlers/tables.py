@@ -35,11 +35,11 @@ class Stage(Protocol):
     def differing(self) -> Iterator[tuple[Literal["NEW", "CHANGED", "REPEATED"], list[int]]]:
         """Yield the positions of the rows that differ from the table, and of those that must be repeated to tell."""
 
-    def missing(self) -> Iterator[list[list[Any]]]:
+    def absent(self, limit: int | None) -> Iterator[list[list[Any]]]:
         """Yield lists with the keys of the records within `where` that the file lacks."""
 
-    def count_records(self) -> int:
-        """Count the table's records within `where`."""
+    def count_records(self) -> tuple[int, int]:
+        """Count the table's records within `where`, and those of them that the file lacks."""
 
     def keys_at(self, positions: Sequence[int]) -> list[list[Any]]: ...
 

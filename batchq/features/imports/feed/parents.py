@@ -6,9 +6,13 @@ stamps of its parents before it chooses its rows, so any later change of theirs 
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import Any
 
-from batchq.core.storage.store import Store
+from batchq.client.scan import Scan
+from batchq.core.formats.states import State
+from batchq.core.reporting.selection import Selection
+from batchq.core.storage.store import MAX_JOBS, Store
 from batchq.features.imports.feed.progress import Progress, describe_failures
 from batchq.features.imports.feed.record import FeedRecord, read_records
 from batchq.features.imports.reports.queries import ImportStats
@@ -54,6 +58,29 @@ def parents_of(feed: FeedRecord, by_id: Mapping[str, FeedRecord], progress: Prog
         parents.additions = hash_of([parents.additions, parent.addition_stamp, outcome])
         parents.removals = hash_of([parents.removals, _removal_stamp(parent), outcome if parent.has_removed else ""])
     return parents
+
+
+def repeat_removals(store: Store, feed: FeedRecord, handlers: Mapping[str, str | None]) -> None:
+    """Requeue the dead removals of the parents' tables, once after each file that may have freed their records.
+
+    `handlers` has the `on_removed` of each parent, by id.
+    """
+    applied = feed.applied
+    if applied is None or applied["signature"] == feed.freed or not (applied["removed"] or applied["changed"]):
+        return
+    parents = [one for one in read_records(store, feed.after) if one.table is not None]
+    progress = Progress(store, [feed, *parents])
+    own = progress.last_import(feed)
+    if not parents or progress.is_reading(feed) or (own is not None and own.waiting):
+        return
+    for parent in parents:
+        found = progress.last_import(parent)
+        if found is not None and found.dead and not progress.is_reading(parent):
+            dead = Scan(store, [found.queue], [State.DEAD], Selection(batch=found.id)).matches(decode=True)
+            ids = [match.job.id for match in dead if match.job and match.job.job == handlers.get(parent.id)]
+            for part in batched(ids, MAX_JOBS, strict=False):
+                store.requeue(found.queue, part)
+    feed.save(store, {"freed": applied["signature"]})
 
 
 def _outcome(parent: FeedRecord, found: ImportStats | None) -> str:

@@ -116,7 +116,11 @@ class InputOpener:
         self._printed: set[str] = set()
         #: All files see the same columns of a table.
         self._described = cache(lambda name: described(producer.registry.get(name), options))
-        if not self._chooser(producer.registry).base.option and (options.decimal or options.date_order):
+        # A table is first asked when a file is opened, so that a feed can record its refusal.
+        name = str(options.job)
+        is_for_table = name in producer.registry and producer.registry.get(name).table is not None
+        has_types = is_for_table or self._chooser(producer.registry).base.option
+        if not has_types and (options.decimal or options.date_order):
             raise ConfigError("--decimal and --date-order need --types")
 
     def _chooser(self, registry: Registry) -> TypeChooser:
@@ -200,6 +204,8 @@ class InputOpener:
         if is_table and opened.rules.rejects_rounded_codes:
             plan = column_map.plan(tuple(opened.names))
             key = [find_column(name, opened.names, plan) or name for name in self._options.key]
+            if handler and handler.table and (layout := handler.table.layout):
+                key = [column for column, name in plan.items() if name in layout.key]
             reject_rounded(sample, handler, plan, key)
 
     def _map_columns(

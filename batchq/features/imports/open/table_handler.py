@@ -12,14 +12,19 @@ from batchq.features.imports.readers.rows import InputRefused
 from batchq.features.imports.request import Options
 from batchq.features.imports.stored.directory import hash_of
 
+NEEDS_WHERE = (
+    "a feed removes records only from the part of the table that is its own. Pass where= to tables.register, such as "
+    'where={"supplier": "acme"}, or where={} if nothing else adds records to the table.'
+)
+
 
 def described(handler: HandlerSpec, options: Options) -> HandlerSpec:
     """Ask the database for the table's columns. Raises ConfigError."""
     assert handler.table is not None
     if options.types not in (None, "handler"):
         raise ConfigError(f"--types: the table of {handler.name} gives the types. Leave this option out.")
-    if options.key:
-        raise ConfigError("--key: a table's handler cannot be used in a feed yet.")
+    if options.on_removed is not None and not handler.table.has_where:
+        raise ConfigError(f"--on-removed: {NEEDS_WHERE}")
     layout = handler.table.describe()
     row = layout.signature()
     table = handler.table._replace(layout=layout)

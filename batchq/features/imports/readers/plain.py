@@ -121,8 +121,7 @@ class PlainLines:
             bare = quoted = f"(?:{cell.pattern})"
             if self.delimiter == "," and style == "comma" and kind.name != "int":
                 bare = _NOTHING
-        allows_empty = rule.may_be_empty and (rule.choices is None or kind.is_optional or "" in rule.choices)
-        return cell._replace(pattern=f'{bare}|"{quoted}"' + ('|""|' if allows_empty else ""))
+        return cell._replace(pattern=f'{bare}|"{quoted}"' + ('|""|' if rule.may_be_empty else ""))
 
 
 def _text(rule: CellRule, character: str) -> str:
