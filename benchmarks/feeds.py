@@ -131,9 +131,7 @@ def main() -> None:
     args = rig.begin(
         __doc__,
         rows=rig.Option(1_000_000, 2000, "N", "rows in the first file"),
-        modes=rig.Option(
-            list(MODES)[1:], list(MODES)[1:], "MODE", "table, or key and only-changed with a batch handler"
-        ),
+        modes=rig.Option(list(MODES), list(MODES), "MODE", "table, or key and only-changed with a batch handler"),
         python=rig.Option(sys.executable, sys.executable, "PATH", "the interpreter that has dlt"),
     )
     args.python = os.path.abspath(args.python)

@@ -129,12 +129,12 @@ class Layout:
 
     # -- SQL
 
-    def source(self, columns: Mapping[str, Column], *more: str) -> str:
-        """Return the JSON rows of the statement's parameter as `s`. `more` defines further columns."""
+    def source(self, columns: Mapping[str, Column], *more: str, json: str = "$1") -> str:
+        """Return the JSON rows of the statement's parameter, or of `json`, as `s`. `more` defines further columns."""
         # JSON comes as text, so that a cell of a CSV file is parsed.
         read = [f'"{name}" {"text" if one.is_json else one.type}' for name, one in columns.items()]
         values = [f'"{name}"::{one.type}' for name, one in columns.items()] + [one.split()[0] for one in more]
-        return f"(SELECT {', '.join(values)} FROM json_to_recordset($1::json) AS r({', '.join([*read, *more])})) s"
+        return f"(SELECT {', '.join(values)} FROM json_to_recordset({json}::json) AS r({', '.join([*read, *more])})) s"
 
     def named(self, names: Iterable[str]) -> dict[str, Column]:
         return {name: self.columns[name] for name in names}

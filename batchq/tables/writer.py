@@ -4,13 +4,14 @@ from collections.abc import Collection
 from itertools import groupby
 from typing import Any
 
-from psycopg import Cursor
+from psycopg import Cursor, DataError, IntegrityError
 
 from batchq.core.formats.packs import PackText
 from batchq.tables.columns import Column, to_json
 from batchq.tables.errors import RowRefused
 from batchq.tables.layout import Layout, copy_options
 from batchq.tables.models import Default, Model
+from batchq.tables.refusals import PART, Written, run_in_parts
 
 type Row = dict[str, Any]
 
@@ -58,39 +59,62 @@ class Writer:
         # A COPY that fails uses up the values of sequences, so a file that only updates should not try it.
         return not self._exists(self._records, to_json([next(text.rows())]))
 
-    def merge(self, rows: list[Row]) -> None:
-        """Insert or update rows from `Layout.clean`."""
-        layout = self._layout
+    def merge(self, rows: list[Row]) -> dict[int, str]:
+        """Insert or update rows from `Layout.clean`. Return the reasons for those that were left out, by index."""
+        refused: dict[int, str] = {}
+        start = 0
         # The rows of a JSON file can have different columns.
-        for names, alike in groupby(rows, dict.keys):
-            last_by_key = {tuple(str(row[name]) for name in layout.key): row for row in alike}
-            self._merge(list(names), list(last_by_key.values()))
+        for names, group in groupby(rows, dict.keys):
+            alike = list(group)
+            last_by_key = {tuple(str(row[name]) for name in self._layout.key): row for row in alike}
+            # If a row is refused, an earlier one with its key must run after all.
+            may_leave_out = len(last_by_key) == len(alike) > 1
+            found = self._merge(list(names), list(last_by_key.values()), may_leave_out=may_leave_out)
+            refused |= {start + index: reason for index, reason in found.items()}
+            start += len(alike)
+        return refused
 
-    def _merge(self, names: list[str], rows: list[Row]) -> None:
+    def _merge(self, names: list[str], rows: list[Row], *, may_leave_out: bool) -> dict[int, str]:
         layout = self._layout
         defaults = _Defaults(layout.named(names), rows)
-        inserted, updated = self._inserted(names, defaults), self._updated(names, defaults)
-        data, source = to_json(rows), layout.source(defaults.columns)
-        is_new = f"t.{layout.columns[layout.key[0]].sql} IS NULL"
-        joined = f"{source} LEFT JOIN {layout.sql} t ON {layout.same_key}"
-        if any(layout.columns[name].is_numbered for name in layout.key) and self._exists(
-            f"{joined} WHERE {is_new}", data
-        ):
-            raise RowRefused("no record has this key, and only the table's sequence may choose a new one")
+        inserted = self._inserted(names, defaults)
+        updated = ", ".join(map(" = ".join, self._updated(names, defaults).items()))
         changes = f"{layout.differs(names)} AND ({layout.is_foreign or 'false'}) IS NOT TRUE"
-        expected = 0
-        if layout.has_triggers:
-            [(expected,)] = self._cursor.execute(f"SELECT count(*) FROM {joined} WHERE {is_new} OR {changes}", [data])
-        update = f"WHEN MATCHED AND {changes} THEN UPDATE SET {', '.join(map(' = '.join, updated.items()))}"
-        # Unlike ON CONFLICT, this writes no unchanged record, uses up no sequence, and needs no other required column.
-        statement = f"""
-            MERGE INTO {layout.sql} t USING {source} ON {layout.same_key} {update if updated else ""}
-            WHEN NOT MATCHED THEN INSERT ({", ".join(inserted)}) OVERRIDING SYSTEM VALUE
-            VALUES ({", ".join(inserted.values())})"""
-        if self._cursor.execute(statement, [data]).rowcount < expected:
+        data = to_json(rows)
+        expected = self._expected_writes(layout.source(defaults.columns), changes, data)
+
+        def statement(json: str) -> str:
+            # Unlike ON CONFLICT, this writes no equal record, uses up no sequence, and needs no other required column.
+            return f"""
+                MERGE INTO {layout.sql} t USING {layout.source(defaults.columns, json=json)} ON {layout.same_key}
+                {f"WHEN MATCHED AND {changes} THEN UPDATE SET {updated}" if updated else ""}
+                WHEN NOT MATCHED THEN INSERT ({", ".join(inserted)}) OVERRIDING SYSTEM VALUE
+                VALUES ({", ".join(inserted.values())})"""
+
+        try:
+            with self._cursor.connection.transaction():
+                written = Written(self._cursor.execute(statement("$1"), [data]).rowcount, {})
+        except DataError, IntegrityError:
+            if not may_leave_out:
+                raise
+            written = run_in_parts(self._cursor, statement(PART), data)
+        if written.records + len(written.refused) < expected:
             raise RowRefused("a trigger has discarded the row")
         if layout.is_foreign and self._exists(f"{self._records} WHERE {layout.is_foreign}", data):
             raise RowRefused("the record with this key has other values than `where`, so it has another owner")
+        return written.refused
+
+    def _expected_writes(self, source: str, changes: str, data: str) -> int:
+        """Count the records that must be written, if a trigger can prevent that. Refuse the keys that cannot be new."""
+        layout = self._layout
+        is_new = f"t.{layout.columns[layout.key[0]].sql} IS NULL"
+        new = f"{source} LEFT JOIN {layout.sql} t ON {layout.same_key} WHERE {is_new}"
+        if any(layout.columns[name].is_numbered for name in layout.key) and self._exists(new, data):
+            raise RowRefused("no record has this key, and only the table's sequence may choose a new one")
+        if not layout.has_triggers:
+            return 0
+        [(count,)] = self._cursor.execute(f"SELECT count(*) FROM {new} OR {changes}", [data])
+        return int(count)
 
     def _inserted(self, names: Collection[str], defaults: _Defaults) -> dict[str, str]:
         layout, values = self._layout, {}

@@ -111,6 +111,20 @@ def test_clean_packs_are_copied_although_cells_were_rejected(shop, monkeypatch):
     assert shop.value("SELECT count(*) FROM t") == 48
 
 
+def test_many_refused_rows_of_a_pack_need_one_call(shop, pairs, monkeypatch):
+    shop.sql("""CREATE TABLE known (v int PRIMARY KEY); INSERT INTO known VALUES (1), (-1);
+        ALTER TABLE t ADD FOREIGN KEY (v) REFERENCES known DEFERRABLE INITIALLY DEFERRED""")
+    calls, merge = [], Writer.merge
+    monkeypatch.setattr(Writer, "merge", lambda self, rows: calls.append(len(rows)) or merge(self, rows))
+    wrong = {0: -1, 1: 2, 70: -1, 99: 2}
+    failed = shop.load(pairs, "k,v\n" + "".join(f"{n},{wrong.get(n, 1)}\n" for n in range(100)))
+    assert list(failed) == [n + 2 for n in wrong]
+    assert "t_v_check" in failed[2]
+    assert "Failing row" not in failed[2]
+    assert "Key (v)=(2) is not present" in failed[3]
+    assert (calls, shop.value("SELECT count(*) FROM t")) == ([100], 96)
+
+
 def test_sheet_is_loaded(shop, pairs):
     require("xlsxwriter")
     import xlsxwriter

@@ -14,7 +14,7 @@ from batchq.features.imports.feed.key_file import Reason
 from batchq.features.imports.feed.records import Situation
 from batchq.features.imports.readers.rows import UnreadableRow
 from batchq.features.imports.readers.table import EMPTY, REPEATED_HEADER
-from batchq.features.imports.table.rows import REJECTED, REPLACED, RUNS, Entry, TableRows
+from batchq.features.imports.table.rows import REJECTED, REPLACED, Entry, TableRows
 from batchq.features.imports.table.texts import RowTexts
 
 #: The rows that are left out. A copy repeats an earlier row of the file.
@@ -24,6 +24,8 @@ _IS_REJECTED = re.compile(b"%c" % REJECTED)
 
 class TableFeedRows(TableRows):
     """See `ChosenRows`. As in any feed, all rows with one key and different values are rejected."""
+
+    _default_fate = _UNCHANGED
 
     def __init__(self, now: Situation, build: Build, resources: ExitStack) -> None:
         texts = RowTexts(now.input, now.plan.terms)
@@ -38,9 +40,8 @@ class TableFeedRows(TableRows):
         for name, positions in stage.differing():
             reason = Reason[name].value
             for position in positions:
-                if fates[position] == RUNS:
+                if fates[position] == _UNCHANGED:
                     fates[position] = reason
-        self._fates = fates.replace(bytes([RUNS]), bytes([_UNCHANGED]))
         return Counter({reason: fates.count(reason) for reason in Reason})
 
     def _add(self, stage: Stage, page: list[Entry]) -> None:
@@ -68,7 +69,7 @@ class TableFeedRows(TableRows):
 
     def _resolve_repeated(self, positions: list[int], *, differ: bool) -> None:
         for position in positions if differ else positions[1:]:
-            if self._fates[position] == RUNS:
+            if self._fates[position] == _UNCHANGED:
                 self._fates[position] = REPLACED if differ else _COPY
 
     def _reason_for_repeated(self) -> str:

@@ -43,6 +43,8 @@ class Entry(NamedTuple):
 class TableRows:
     """Of the rows with one key and different values, all but the last are rejected, because jobs run in any order."""
 
+    _default_fate = RUNS
+
     def __init__(self, input_: Input, texts: RowTexts, build: Build, resources: ExitStack, *, as_text: bool) -> None:
         """With `as_text`, the valid rows of a CSV file or a sheet become `TextRows`."""
         assert input_.layout is not None
@@ -94,7 +96,7 @@ class TableRows:
 
     def compare(self, stage: Stage) -> None:
         """Decide what becomes of each row."""
-        self._fates = bytearray([RUNS]) * self._count
+        self._fates = bytearray([self._default_fate]) * self._count
         self._reasons.clear()
         for page in self._pages:
             self._add(stage, page)
