@@ -1,7 +1,7 @@
 """Selects and renames columns, and matches them to a handler's parameters. This is the same for every format."""
 
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any
@@ -64,10 +64,10 @@ class ColumnMap:
         #: Set if the rows go to a table as text. It describes how they are read, for the digests of that text.
         self.text_seed = b""
 
-    def seeded(self, raws: Iterable[bytes]) -> list[bytes]:
+    def seeded(self, raws: Iterable[bytes]) -> Iterator[bytes]:
         """Return the content for the digest of each of these rows, given its text."""
         seed = self.text_seed
-        return [seed + raw.rstrip(b"\r\n") for raw in raws]
+        return (seed + raw.rstrip(b"\r\n") for raw in raws)
 
     def _refuse_unknown_names(self, columns: Sequence[str]) -> None:
         options = self._options

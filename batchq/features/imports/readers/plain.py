@@ -7,9 +7,8 @@ that the table's `CellRule`s allow. Any other line takes the usual path. This ma
 import re
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from batchq.core.handlers.tables import CellRule
@@ -51,6 +50,13 @@ class _Cell(NamedTuple):
     respell: Callable[[str], str] | None = None
 
 
+class _Patterns(NamedTuple):
+    lines: re.Pattern[str]
+    #: Splits one line, if some of its cells must be respelled.
+    cells: re.Pattern[str] | None
+    columns: list[_Cell]
+
+
 class PlainLines:
     """It finds none until `allow` has been called."""
 
@@ -58,7 +64,7 @@ class PlainLines:
         self.delimiter = delimiter
         self.is_allowed = False
         self._table = table
-        self._decode = bytes.decode if encoding == "utf-8" else partial(bytes.decode, encoding=encoding)
+        self._encoding = encoding
         self._rules: Sequence[CellRule | None] = ()
         # A later row can decide a column's style.
         self._compiled = lru_cache(maxsize=1)(self._compile)
@@ -81,32 +87,39 @@ class PlainLines:
         if not self._table.has_no_total():
             return None
         assert self._table.converters is not None
-        pattern, cells = self._compiled(*(column.style for column in self._table.converters.regional.values()))
-        matches: list[Any] = []
-        # A long or undecodable line also ends the run.
-        with suppress(TypeError, UnicodeDecodeError):
-            for found in takewhile(bool, map(pattern.fullmatch, map(self._decode, islice(buffered, _MOST_LINES)))):
-                # These may be a rounded code or a formula.
-                if "E+" in (text := found.string) or '="' in text:  # type: ignore[union-attr]
-                    break
-                matches.append(found)
-        if not matches:
+        patterns = self._compiled(*(column.style for column in self._table.converters.regional.values()))
+        raw = list(islice(buffered, _MOST_LINES))
+        try:
+            text = b"".join(raw).decode(self._encoding)
+        except TypeError, UnicodeDecodeError:
+            # One of the lines is too long, or undecodable.
             return None
-        raw = [buffered.popleft() for _ in matches]
-        if not pattern.groups:
-            return TextRows(line, [found.string.rstrip("\r\n") for found in matches], raw)
-        columns = map(_respelled, cells, zip(*(found.groups() for found in matches), strict=True), strict=True)
-        return TextRows(line, list(map(self.delimiter.join, zip(*columns, strict=True))), raw)
+        # These may be a rounded code or a formula.
+        text = text.partition("E+")[0].partition('="')[0]
+        if (found := patterns.lines.match(text)) is None:
+            return None
+        if patterns.cells is None:
+            values = found[0].replace("\r", "").split("\n")[:-1]
+        else:
+            columns = map(
+                _respelled, patterns.columns, zip(*patterns.cells.findall(found[0]), strict=True), strict=True
+            )
+            values = list(map(self.delimiter.join, zip(*columns, strict=True)))
+        for _ in values:
+            buffered.popleft()
+        return TextRows(line, values, raw[: len(values)])
 
-    def _compile(self, *styles: str | None) -> tuple[re.Pattern[str], list[_Cell]]:
-        assert self._table.converters is not None
-        cells = [self._cell(name, rule) for name, rule in zip(self._table.names, self._rules, strict=True) if rule]
-        group = "({})" if any(cell.respell for cell in cells) else "(?:{})"
+    def _compile(self, *styles: str | None) -> _Patterns:
+        columns = [self._cell(name, rule) for name, rule in zip(self._table.names, self._rules, strict=True) if rule]
         delimiter = re.escape(self.delimiter)
         names = "|".join(map(re.escape, sorted(self._table.first_names)))
         # The first cell shows whether a line may be blank, a ruler or a repeated header.
         start = rf'(?!"?+(?:["{delimiter}\ufeff]|[ :]*+[-=_]|(?:{names})["{delimiter}]))'
-        return re.compile(start + delimiter.join(group.format(cell.pattern) for cell in cells) + r"\r?\n"), cells
+        line = start + delimiter.join(f"(?:{one.pattern})" for one in columns) + r"\r?\n"
+        cells = None
+        if any(one.respell for one in columns):
+            cells = re.compile(delimiter.join(f"({one.pattern})" for one in columns) + r"\r?\n")
+        return _Patterns(re.compile(f"(?:{line})++"), cells, columns)
 
     def _cell(self, name: str, rule: CellRule) -> _Cell:
         converters = self._table.converters

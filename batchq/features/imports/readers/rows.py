@@ -49,6 +49,16 @@ class TextRows(Row):
     def part(self, start: int, end: int) -> TextRows:
         return TextRows(self.line + start, self.value[start:end], self.raw[start:end])
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        if len(self.value) == 1:
+            return TextRows, tuple(self)
+        # Each of several rows has one line. Pickling them one by one would take several times as long.
+        return _split_rows, (self.line, "\n".join(self.value), b"".join(self.raw))
+
+
+def _split_rows(line: int, text: str, raw: bytes) -> TextRows:
+    return TextRows(line, text.split("\n"), raw.splitlines(keepends=True))
+
 
 #: Takes the constructor's arguments as a tuple, and saves a Python call per row.
 new_row: Callable[[tuple[int, object, Sequence[bytes]]], Row] = partial(tuple.__new__, Row)

@@ -1,7 +1,7 @@
 """The run of one input. It passes each event to the user, the state file, the rejects file and the store's record."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -246,7 +246,7 @@ class InputRun:
             digest_of(row, self.input.column_map), row.line, self._rejection if is_rejected else ENQUEUED
         )
 
-    def remember_packed(self, contents: list[bytes], lines: list[int]) -> None:
+    def remember_packed(self, contents: Iterable[bytes], lines: list[int]) -> None:
         self._line = lines[-1]
         if self.digests is not None:
             self.digests.add_enqueued(contents, lines)
