@@ -3,6 +3,7 @@
 import os
 import subprocess
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from batchq import App
 from batchq.errors import ConfigError
 from batchq.features.imports.feed.table_records import TableRecords
 from tests.support.postgres import find_programs
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, until
 from tests.tables.shop import Shop
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -168,6 +169,24 @@ def test_removal_neither_cascades_nor_counts_if_a_trigger_keeps_the_record(shop,
     """)
     assert prices.night(LINES[3:]) == "incomplete: 2 dead jobs"
     assert (prices.count(), shop.value("SELECT count(*) FROM lines")) == (39, 1)
+
+
+def test_removal_that_waits_for_a_transaction_spares_the_reference_that_it_adds(shop, prices):
+    import psycopg
+
+    shop.sql("CREATE TABLE lines (sku varchar(9) REFERENCES prices ON DELETE CASCADE)")
+    prices.night(LINES[1:], works=False)
+
+    def commit_once_awaited():
+        until(lambda: shop.sql("SELECT 1 FROM pg_locks WHERE NOT granted"), "the removal waits")
+        request.commit()
+
+    with psycopg.connect(shop.database.url.replace("+psycopg", "")) as request, ThreadPoolExecutor() as threads:
+        request.execute("INSERT INTO lines VALUES ('sku0')")
+        committed = threads.submit(commit_once_awaited)
+        shop.jobs.run_pending()
+        committed.result()
+    assert (prices.count(), shop.value("SELECT count(*) FROM lines")) == (40, 1)
 
 
 def test_parent_leaves_with_its_children_under_a_restricting_key(postgres, tmp_path):
