@@ -69,10 +69,11 @@ def are_ordered(one: Dated, other: Dated) -> bool:
     return bool(one.date and other.date) and one.series == other.series and one.date != other.date
 
 
-def find_newest(pattern: str, last_signature: str) -> Delivery | None:
+def find_newest(pattern: str, last_signature: str, refused: set[str]) -> Delivery | None:
     """Return the last modified file or, if its path has a date, the one with the latest date.
 
-    `last_signature` is that of the last file that was applied, or "". Only later files can be rivals.
+    `last_signature` is that of the last file that was applied, or "". Only later files can be rivals, and only if
+    their signatures are not among those of the `refused` files.
     """
     times = _modification_times(pattern)
     if not times:
@@ -86,8 +87,12 @@ def find_newest(pattern: str, last_signature: str) -> Delivery | None:
         newest = max(series, key=lambda path: (dates[path], times[path], path))
     last_ns = 0 if last_signature in ("", _MISSING) else int(last_signature.split()[1])
     together = [path for path in times if times[path] > last_ns and abs(times[path] - times[newest]) < SAME_TIME_NS]
+    # Files in two folders can have one signature.
+    settled = refused - {signature(newest)}
     for path in sorted(together, reverse=True):
-        if path != newest and not are_ordered(dates[path], dates[newest]) and _differ(path, newest):
+        if path == newest or are_ordered(dates[path], dates[newest]):
+            continue
+        if signature(path) not in settled and _differ(path, newest):
             name = utf8(os.path.relpath(path, os.path.dirname(newest) or "."))
             return Delivery(newest, Rival(name, is_later_by_name=path > newest))
     return Delivery(newest, None)

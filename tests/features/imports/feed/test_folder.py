@@ -81,3 +81,22 @@ def test_after_one_acceptance_a_file_passes_if_it_is_also_the_last_by_name(price
     assert look(prices, ("tue-0600", HOUR + 1, 3), ("tue-1800", HOUR, 4)) == "current"
     assert look(prices, ("wed-1800", 2, 6), ("wed-0600", 1, 5)) == "refused"
     assert prices.target == {"tea": 4}
+
+
+def test_correction_does_not_come_together_with_the_files_that_were_refused_before_it(prices):
+    assert look(prices, ("a", 4, 1)) == "current"
+    for name, age_s in (("b", 3), ("c", 2)):
+        os.utime(prices.write("", f"2020-01-01/{name}.csv"), (time.time() - age_s,) * 2)
+        assert look(prices) == "refused"
+    assert (look(prices, ("d", 1, 9)), prices.target) == ("current", {"tea": 9})
+
+
+def test_further_part_comes_together_with_one_that_was_never_tried(prices):
+    assert look(prices, ("a", 3, 1), ("b", 2, 2)) == "refused"
+    assert (look(prices, ("c", 1, 3)), prices.target) == ("refused", {})
+
+
+def test_parts_with_one_name_size_and_time_stay_refused(prices):
+    assert look(prices, ("north/all", 1, 1), ("south/all", 1, 2)) == "refused"
+    request_run(prices.app.store, find_feed(prices.app.store, "prices"))
+    assert (look(prices), prices.target) == ("refused", {})

@@ -238,6 +238,23 @@ def test_run_does_not_wait_without_a_pool(tmp_path, monkeypatch):
         assert len(list(estate.app.jobs())) == 1
 
 
+def test_run_waits_while_a_pool_restarts(tmp_path, monkeypatch):
+    monkeypatch.setattr("batchq.features.imports.feed.declared._POOL_WAIT_S", 0)
+    monkeypatch.setenv("BATCHQ_SPOOL", str(tmp_path / "spool"))
+    estate = Estate(tmp_path, has_files=False)
+    with estate.app:
+        imported = estate.parent.run(estate.write("buildings", "a"))
+
+        def restart_twice():
+            yield from (set(), {"default"}, set())
+            imported.cancel()
+            yield {"default"}
+
+        served = restart_twice()
+        monkeypatch.setattr("batchq.features.imports.feed.declared.served_queues", lambda store: next(served))
+        assert estate.child.run(estate.write("units", "a1")).progress().waiting == 1
+
+
 @given(has_files=False)
 def test_child_cannot_run_as_another_feed(estate):
     with pytest.raises(ConfigError, match="is another feed"):
