@@ -1,5 +1,13 @@
 """What a log filter or formatter reads from the stand-in of an exception."""
 
+import json
+import os
+import sqlite3
+from collections import OrderedDict
+from pathlib import Path
+from urllib.parse import urlsplit
+from uuid import uuid4
+
 import httpx
 import pytest
 
@@ -49,3 +57,28 @@ def test_other_facts_stay_readable(error):
     assert "content-type" in response.headers
     assert response.status_code == httpx.codes.INTERNAL_SERVER_ERROR
     assert getattr(response, "missing", None) is None
+
+
+def read_from_error(value):
+    error = ValueError(TOKEN)
+    error.value = value
+    return stand_in(error, Secrets(lambda: {TOKEN: "***"})).value
+
+
+def test_filter_can_test_the_class_of_an_object():
+    original = read_from_error(sqlite3.IntegrityError(TOKEN))
+    assert isinstance(original, sqlite3.DatabaseError)
+    assert (type(original).__name__, str(original)) == ("IntegrityError", "***")
+
+
+def test_subclasses_of_containers_are_json_and_keep_their_attributes():
+    assert json.dumps(read_from_error(OrderedDict(token=[TOKEN]))) == '{"token": ["***"]}'
+    url = read_from_error(urlsplit(f"https://example.org/?token={TOKEN}"))
+    assert json.dumps(url) == '["https", "example.org", "/", "token=***", ""]'
+    assert (url.hostname, url.geturl()) == ("example.org", "https://example.org/?token=***")
+
+
+def test_sets_paths_and_ids_stay_usable():
+    assert read_from_error({404, TOKEN}) - {404} == {"***"}
+    assert os.fspath(read_from_error(Path("in", TOKEN))) == str(Path("in", "***"))
+    assert read_from_error(key := uuid4()) is key

@@ -5,8 +5,10 @@ from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
 from numbers import Number
+from pathlib import PurePath
 from types import NoneType
 from typing import Any
+from uuid import UUID
 
 from batchq.core.reporting.masking import MASK
 from batchq.core.reporting.secrets import Secrets
@@ -14,6 +16,7 @@ from batchq.core.reporting.secrets import Secrets
 #: A stand-in keeps this many of its causes, and an attribute this many levels of lists and dicts.
 MAX_CAUSES = MAX_DEPTH = 10
 _WITHOUT_TEXT = (NoneType, Number, Enum, date, time, timedelta, type)
+_CONTAINERS = (dict, list, tuple, set, frozenset)
 
 
 def stand_in(error: BaseException, secrets: Secrets, causes: int = MAX_CAUSES) -> BaseException:
@@ -53,13 +56,30 @@ def _masked(value: Any, secrets: Secrets, depth: int = MAX_DEPTH) -> Any:
         return secrets.remove(value)
     if isinstance(value, bytes | bytearray):
         return secrets.remove(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
-    if type(value) not in (dict, list, tuple):
-        return _MaskedView(value, secrets)
+    if isinstance(value, PurePath | UUID):
+        return value if (text := secrets.remove(str(value))) == str(value) else text
+    base = next((one for one in _CONTAINERS if isinstance(value, one)), None)
+    if base is None:
+        return _class_like(value, _MaskedView, secrets)(value, secrets)
     if not depth:
         return MASK
-    if type(value) is dict:
-        return {_masked(key, secrets, 0): _masked(item, secrets, depth - 1) for key, item in value.items()}
-    return type(value)(_masked(item, secrets, depth - 1) for item in value)
+    kind = base if type(value) is base else _class_like(value, base, secrets)
+    if base is dict:
+        return kind({_masked(key, secrets, 1): _masked(item, secrets, depth - 1) for key, item in value.items()})
+    return kind(_masked(item, secrets, depth - 1) for item in value)
+
+
+def _class_like(value: Any, base: type, secrets: Secrets) -> type:
+    """Return a subclass of `base` whose instances pass for the value, even in `isinstance`, and mask its attributes."""
+
+    def attribute(_: object, name: str) -> Any:
+        if name.startswith("__") and name != "__dict__":
+            raise AttributeError(name)
+        return _masked(getattr(value, name), secrets)
+
+    kind = type(value)
+    namespace = {"__module__": kind.__module__, "__slots__": (), "__class__": kind, "__getattr__": attribute}
+    return type(kind.__name__, (base,), namespace)
 
 
 class _MaskedView:
@@ -69,11 +89,6 @@ class _MaskedView:
 
     def __init__(self, value: Any, secrets: Secrets) -> None:
         self._value, self._secrets = value, secrets
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") and name != "__dict__":
-            raise AttributeError(name)
-        return _masked(getattr(self._value, name), self._secrets)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return _masked(self._value(*args, **kwargs), self._secrets)
