@@ -56,7 +56,7 @@ def test_enqueue_uses_the_handler_and_checks_the_call(run):
 
 def test_enqueue_is_refused_if_the_app_is_not_on_this_host(run, here):
     (here / "shop.py").unlink()
-    run("enqueue", "crm_sync").ended(2, "shop: no such module", "--no-check")
+    run("enqueue", "crm_sync").ended(2, "shop: no such module", "shop:app supplied no handlers", "--no-check")
     run("enqueue", "crm_sync", "--no-check").ended(0)
 
 
