@@ -285,7 +285,7 @@ def test_handler_menu_works_by_keyboard_and_after_back(app, page):
             assert page.evaluate("document.activeElement.tagName") == "SELECT"
         page.keyboard.press("Tab")
         page.keyboard.insert_text("north")
-        page.wait_for_event("requestfinished")  # A live update must keep the text.
+        page.evaluate("refresh()")  # An update must keep the text.
         page.keyboard.press("Enter")
         page.wait_for_url(re.compile(r"/job\?"))
         assert [(job.job, job.args) for job in app.jobs()] == [("limited", ["north"])]

@@ -1,7 +1,7 @@
 """The default set is short, but has every feature and every `smoke` test. Time limits follow one rule."""
 
-from tests.conftest import default_files
 from tests.support import ROOT
+from tests.support.selection import default_files
 
 TESTS = ROOT / "tests"
 

@@ -96,7 +96,7 @@ def test_closed_stdout_does_not_stop_the_import(spool: ImportFolder) -> None:
         (("--job", "x", "--new-ids"), "--new-ids"),
         (("--job", "x", "--id", "z"), "no column 'z'"),
         (("--job", "x", "--types", "z:int"), "no column 'z'"),
-        (("--job", "x", "--types", "handler"), "--app"),
+        (("--job", "x", "--types", "handler"), "--no-check does not use the app"),
         (("--job", "x", "--encoding", "klingon"), "Unknown encoding"),
         (("--job", "x", "--delimiter", "ab"), "one ASCII character"),
         (("--job", "x", "--columns", "a"), None),

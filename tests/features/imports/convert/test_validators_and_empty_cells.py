@@ -131,7 +131,7 @@ def test_upgrade_runs_no_row_of_a_finished_file_and_only_the_changes_of_the_next
 
 
 def test_validator_that_gets_a_converted_value_causes_a_warning(shop):
-    types = "total:decimal"
+    types = "n:int,total:decimal"
     shop.deploy(f"n: int, total: {GERMAN}", validate=True)
     summary = shop.send("n;total\n1;19,90\n", types=types)
     assert "the validator of total gets a converted value" in summary.warnings[0]
