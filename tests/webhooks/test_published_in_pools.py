@@ -105,11 +105,19 @@ def look_up(customer, endpoint_id):
 def fail(customer, endpoint_id, reason):
     raise OSError("cannot disable")
 
+def sign(content, secrets, event_id):
+    return {"X-Signature": digest(secrets[0], content)}
+
+def digest(key, content):
+    raise ValueError("cannot sign")
+
 app = App()
+own = webhooks.register(app, name="own", endpoints=look_up, sign=sign, max_attempts=1)
 deliver = webhooks.register(app, endpoints=look_up, on_down=fail, allow="127.0.0.1/32", max_attempts=1)
 
 if __name__ == "__main__":
     deliver.publish("acme", dict.fromkeys((410, 503), os.environ["URL"]), {}, event_id="evt")
+    own.publish("acme", {200: os.environ["URL"]}, {}, event_id="own")
 """
 
 
@@ -134,5 +142,6 @@ def test_sentry_and_the_log_get_no_looked_up_value(receiver, tmp_path):
     console = program.burst().stderr
     for text in (console, json.dumps(program.notes())):
         assert "503 Service Unavailable" in text
+        assert "cannot sign" in text
         assert not [value for value in ("tulip7", "/status/503", SECRET[6:]) if value in text]
     assert "cannot disable" in console
