@@ -5,8 +5,9 @@ import ssl
 
 import pytest
 
-from batchq import Middleware
+from batchq import JobTimeout, Middleware
 from batchq.webhooks import answers
+from batchq.webhooks.client import Client
 from tests.support.receiver import Receiver
 from tests.support.servers import free_port
 from tests.webhooks.customers import URL, Customers
@@ -88,6 +89,21 @@ def test_answer_survives_middleware_that_replaces_the_error(app, harness, networ
     app.add_middleware(Wrapping())
     network.status = 503
     assert answer_of(app, harness, URL) == "503 Reason"
+
+
+def test_interrupted_attempt_is_not_called_unsent(app, harness, monkeypatch):
+    async def post(*args):
+        raise JobTimeout("the request has used up the time that a slow look-up left")
+
+    monkeypatch.setattr(Client, "post", post)
+    assert "may have received the event" in answer_of(app, harness, URL)
+
+
+@pytest.mark.parametrize("kind", ["WorkerCrashed", "WorkerLost", "Interrupted"])
+def test_attempt_of_an_ended_worker_is_not_called_unsent(kind):
+    ended = {"kind": kind, "error": "worker-3"}
+    assert "may have received the event" in answers.last_answer([ended])
+    assert "may have received the event" in answers.last_answer([{"kind": "Expired"}, ended])
 
 
 def test_outage_of_the_receiver_is_never_blamed_on_the_sender(app, harness, network):
