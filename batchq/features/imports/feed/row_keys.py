@@ -11,7 +11,11 @@ from batchq.features.imports.open.opener import Input
 from batchq.features.imports.open.rounded import RoundedKeys, is_rounded
 from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.features.imports.readers.table import EMPTY, REPEATED_HEADER
+from batchq.features.imports.readers.totals import IS_LABELLED_TOTAL, IS_TOTAL
 from batchq.features.imports.reports.tracker import cells_of
+
+#: A row that is rejected for one of these reasons is expected to have an empty key.
+_NOT_RECORDS = (EMPTY, REPEATED_HEADER, IS_TOTAL, IS_LABELLED_TOTAL)
 
 
 class RowKeys:
@@ -35,6 +39,8 @@ class RowKeys:
             self.note_unidentified(row)
         if entry is None:
             return None, None
+        if entry[0] is None and row.reason not in _NOT_RECORDS:
+            self.note_unidentified(row)
         cells = orjson.loads(entry[1])
         if any(map(is_rounded, cells)):
             self.rounded.add(cells)

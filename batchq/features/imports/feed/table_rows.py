@@ -59,10 +59,10 @@ class TableFeedRows(TableRows):
 
     def _key_of(self, row: UnreadableRow) -> dict[str, Any] | None:
         text, cells = self._row_keys.rejected_key(row)
-        if cells is None or row.reason in (EMPTY, REPEATED_HEADER):
+        if text is None or cells is None or row.reason in (EMPTY, REPEATED_HEADER):
             return None
         try:
-            return self._layout.clean(self._key.arguments(orjson.loads(cells)) if text else {})
+            return self._layout.clean(self._key.arguments(orjson.loads(cells)))
         except ValueError:
             self._row_keys.note_unidentified(row)
             return None
