@@ -61,17 +61,21 @@ def parents_of(feed: FeedRecord, by_id: Mapping[str, FeedRecord], progress: Prog
 
 
 def repeat_removals(store: Store, feed: FeedRecord, handlers: Mapping[str, str | None]) -> None:
-    """Requeue the dead removals of the parents' tables, once after each file that may have freed their records.
+    """Requeue the dead removals of the parents' tables, once after each change that may have freed their records.
 
     `handlers` has the `on_removed` of each parent, by id.
     """
     applied = feed.applied
-    if applied is None or applied["signature"] == feed.freed or not (applied["removed"] or applied["changed"]):
+    if applied is None or not (applied["removed"] or applied["changed"]):
         return
     parents = [one for one in read_records(store, feed.after) if one.table is not None]
+    if not parents:
+        return
     progress = Progress(store, [feed, *parents])
     own = progress.last_import(feed)
-    if not parents or progress.is_reading(feed) or (own is not None and own.waiting):
+    # The feed's own dead removals complete later, once its children have freed their records.
+    freed = f"{applied['signature']} {own.dead if own else 0}"
+    if freed == feed.freed or progress.is_reading(feed) or (own is not None and own.waiting):
         return
     for parent in parents:
         found = progress.last_import(parent)
@@ -80,7 +84,7 @@ def repeat_removals(store: Store, feed: FeedRecord, handlers: Mapping[str, str |
             ids = [match.job.id for match in dead if match.job and match.job.job == handlers.get(parent.id)]
             for part in batched(ids, MAX_JOBS, strict=False):
                 store.requeue(found.queue, part)
-    feed.save(store, {"freed": applied["signature"]})
+    feed.save(store, {"freed": freed})
 
 
 def _outcome(parent: FeedRecord, found: ImportStats | None) -> str:
