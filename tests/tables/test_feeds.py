@@ -10,7 +10,10 @@ import pytest
 
 from batchq import App
 from batchq.errors import ConfigError
+from batchq.features.imports.api import ImportStopped
+from batchq.features.imports.feed.run import FeedRun
 from batchq.features.imports.feed.table_records import TableRecords
+from batchq.features.imports.stored.state import ImportBusy
 from tests.support.postgres import find_programs
 from tests.support.waiting import DEADLINE_S, until
 from tests.tables.shop import Shop
@@ -31,7 +34,7 @@ class Prices:
     def night(self, lines, *, works=True):
         """Import a file, and return the feed's state with its cause."""
         self.path = self.shop.write(
-            "SKU,Name,Price\n" + "".join(lines), f"{self.table.name}-2027-01-{next(self.days)}.csv"
+            "SKU,Name,Price\n" + "".join(lines), f"{self.table.name}-2026-01-{next(self.days)}.csv"
         )
         return self.again(works=works)
 
@@ -139,6 +142,18 @@ def test_row_without_a_readable_key_postpones_the_removals(prices):
     assert prices.count() == 40
 
 
+def test_total_without_a_key_postpones_no_removal(prices):
+    assert prices.night([*LINES[1:], ",Total,799.5\n"]) == "incomplete: 1 rejected row"
+    assert prices.count() == 39
+
+
+def test_old_spellings_cannot_be_kept(shop, prices):
+    assert "spelling of 1 key" in prices.night([*LINES[:39], LINES[39].upper()])
+    with pytest.raises(ConfigError, match="cannot keep"):
+        shop.app.accept_feed(prices.table.name, old_keys="keep")
+    assert prices.accept() == "current: 1 new, 0 changed, 1 removed"
+
+
 @pytest.mark.parametrize("kind", ["text", "bigint", "numeric(13)"])
 def test_rounded_key_removes_no_record(shop, kind):
     shop.sql(f"CREATE TABLE prices (sku {kind} PRIMARY KEY, name text, price int)")
@@ -154,6 +169,40 @@ def test_jobs_that_run_during_the_comparison_are_noticed(shop, prices, monkeypat
         TableRecords, "accept", lambda self: shop.sql("UPDATE prices SET name = 'Changed' WHERE price < 1")
     )
     assert prices.night(LINES) == "current: 0 new, 1 changed, 0 removed"
+
+
+def interrupt(monkeypatch, prices, owner, method, lines):
+    """When an import first calls this method, let a host with another state folder import a later file."""
+
+    def import_elsewhere(*args, **options):
+        monkeypatch.undo()
+        later = prices.shop.write("SKU,Name,Price\n" + "".join(lines), "prices-2026-02-01.csv")
+        prices.shop.jobs.state_dir = str(prices.shop.folder / "other")
+        prices.feed.run(later)
+        return getattr(owner, method)(*args, **options)
+
+    monkeypatch.setattr(owner, method, import_elsewhere)
+    return prices.shop.write("SKU,Name,Price\n" + "".join(LINES[1:]).replace("Tea", "Old"), "prices-2026-01-20.csv")
+
+
+@pytest.mark.parametrize("method", ["accept", "choose_removals"])
+def test_import_that_another_host_has_overtaken_changes_nothing(shop, prices, monkeypatch, method):
+    older = interrupt(monkeypatch, prices, TableRecords, method, [line.replace("Tea", "New") for line in LINES])
+    with pytest.raises(ImportBusy, match="another host"):
+        prices.feed.run(older)
+    shop.jobs.run_pending()
+    assert shop.sql("SELECT left(name, 3), count(*) FROM prices GROUP BY 1") == [("New", 40)]
+    with pytest.raises(ConfigError, match="A later file"):
+        prices.feed.run(older)
+
+
+def test_later_file_stops_the_host_that_is_still_enqueuing(shop, prices, monkeypatch):
+    older = interrupt(monkeypatch, prices, FeedRun, "_send_removals", LINES)
+    with pytest.raises(ImportStopped):
+        prices.feed.run(older)
+    shop.jobs.run_pending()
+    assert shop.sql("SELECT left(name, 3), count(*) FROM prices GROUP BY 1") == [("Tea", 40)]
+    assert (prices.feed.status().state, prices.feed.status().file) == ("current", "prices-2026-02-01.csv")
 
 
 def test_missing_table_is_the_feeds_refusal(shop, prices):
@@ -212,6 +261,22 @@ def test_parent_leaves_with_its_children_under_a_restricting_key(postgres, tmp_p
         assert night(1, 0, 0) == ("current", "current", 20, 40)
         assert night(2, 2, 1) == ("incomplete", "current", 20, 39)
         assert night(3, 2, 4) == ("current", "current", 18, 36)
+
+
+def test_removal_passes_up_through_three_tables(postgres, tmp_path):
+    app, feeds, reference = App(), [], ""
+    shop = Shop(postgres, tmp_path, app, None)
+    for name in "abc":
+        shop.sql(f"CREATE TABLE {name} (id int PRIMARY KEY {reference})")
+        table, reference = shop.register(name, where={}), f"REFERENCES {name}"
+        feeds.append(app.feed(name, table, on_removed=table.delete, files=tmp_path / f"{name}-*.csv", after=feeds[-1:]))
+    with app.testing() as jobs:
+        for day, text in enumerate(["id\n1\n2\n", "id\n2\n"], 1):
+            for name in "abc":
+                shop.write(text, f"{name}-2027-01-0{day}.csv")
+            jobs.run_for("40m")
+        assert [feed.status().state for feed in feeds] == ["current"] * 3
+    assert shop.sql("SELECT id FROM a") == [(2,)]
 
 
 def test_restore_is_repaired_on_a_host_without_any_state(place, postgres):
