@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from functools import cached_property
-from struct import pack
+from struct import pack, unpack
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -90,7 +90,7 @@ class Column:
         return int(found[1]) if found else None
 
     def rule(self, *, is_key: bool) -> CellRule | None:
-        if self.is_nested or self.base in ("time", "timetz", "interval"):
+        if self.is_nested or self.base in ("time", "timetz", "interval", "bytea"):
             return None
         digits, decimals = _MAX_DIGITS, _MAX_DECIMALS
         if self.base == "float4":
@@ -127,6 +127,8 @@ class Column:
             return self._check_length
         if self.base in ("date", *_TIMES) or (self.base == "interval" and self._modifier is not None):
             return self._check_time
+        if self.type == "bytea":
+            return _check_bytes
         return {"numeric": self._check_decimal, "float4": self._check_real, "float8": _finite}.get(self.base)
 
     def _check_elements(self, value: Any) -> Any:
@@ -170,6 +172,8 @@ class Column:
             stored = pack("f", number)
         except OverflowError, ValueError, TypeError:
             raise ValueError(f"expected a number that fits the type real, found {value!r:.60}") from None
+        if unpack("f", stored) == (number,):
+            return _finite(value)
         # PostgreSQL returns the shortest number that it would store alike.
         shorter = (float(f"{number:.{digits}g}") for digits in range(1, 18))
         if math.isfinite(number) and next(one for one in shorter if pack("f", one) == stored) != number:
@@ -196,6 +200,13 @@ class Column:
             return datetime.fromisoformat(text).astimezone(ZoneInfo(self.timezone)).replace(tzinfo=None).isoformat()
         except ValueError, LookupError, OverflowError:
             raise ValueError(f"{self.element_type} would ignore the UTC offset of {text!r:.60}") from None
+
+
+def _check_bytes(value: Any) -> Any:
+    """PostgreSQL would store the characters of any other text, such as the Base64 of a Parquet file's bytes."""
+    if isinstance(value, str) and value and not value.startswith("\\x"):
+        raise ValueError(f"expected bytes in hexadecimal, such as \\x00ff, found {value!r:.60}")
+    return value
 
 
 def _finite(value: Any) -> Any:
