@@ -100,7 +100,7 @@ def _of_table(table: Any, url: str) -> Model:
 
 
 def _of_sqlalchemy(given: Any, url: str) -> Model:
-    from sqlalchemy import Enum, TypeDecorator
+    from sqlalchemy import Enum
     from sqlalchemy.dialects import registry
 
     dialect = registry.load("postgresql")(paramstyle="named")
@@ -111,7 +111,7 @@ def _of_sqlalchemy(given: Any, url: str) -> Model:
             raise _unsupported(given.__name__, "inheritance or a version counter")
         model.attributes = {name: one.name for name, one in mapper.columns.items() if table.c.contains_column(one)}
     for column in table.columns:
-        if isinstance(column.type, TypeDecorator):
+        if _may_change_values(column.type):
             if column.default is not None or column.onupdate is not None:
                 raise _unsupported(model.name, f"a default for {column.name}, whose type is a TypeDecorator")
             model.withheld[column.name] = _IS_CUSTOM
@@ -124,6 +124,17 @@ def _of_sqlalchemy(given: Any, url: str) -> Model:
         if column.onupdate is not None:
             model.on_update[column.name] = _sqlalchemy_default(column, column.onupdate, dialect)
     return model
+
+
+def _may_change_values(kind: Any) -> bool:
+    """SQLAlchemy's Interval and SQLModel's type for `str` are decorators too, but store their values as they are."""
+    from sqlalchemy import Interval, String, TypeDecorator
+
+    if not isinstance(kind, TypeDecorator) or type(kind) is Interval:
+        return False
+    hooks = ("process_bind_param", "bind_processor", "bind_expression", "process_result_value", "result_processor")
+    has_hook = any(getattr(type(kind), name) is not getattr(TypeDecorator, name) for name in hooks)
+    return has_hook or type(kind.impl) is not String
 
 
 class _NoContext:

@@ -2,7 +2,7 @@
 
 import enum
 import uuid
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.support.dependencies import require
 
 require("sqlalchemy")
 
-from sqlalchemy import JSON, PickleType, create_engine, func, select  # noqa: E402
+from sqlalchemy import JSON, PickleType, String, TypeDecorator, create_engine, func, select  # noqa: E402
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column  # noqa: E402
 from sqlalchemy.pool import NullPool  # noqa: E402
 
@@ -40,6 +40,28 @@ class Slug(Base):
     slug: Mapped[str] = mapped_column(default=lambda context: context.get_current_parameters()["name"])
 
 
+class AutoString(TypeDecorator):
+    """As in SQLModel, which gives this type to every `str`, it changes no value."""
+
+    impl = String
+    cache_ok = True
+
+
+class Upper(AutoString):
+    cache_ok = True
+
+    def process_bind_param(self, value, dialect):
+        return value.upper()
+
+
+class Plan(Base):
+    __tablename__ = "plans"
+    name: Mapped[str] = mapped_column(AutoString, primary_key=True)
+    level: Mapped[str] = mapped_column(AutoString, default="basic")
+    period: Mapped[timedelta] = mapped_column(default=timedelta(hours=-2))
+    code: Mapped[str | None] = mapped_column(Upper)
+
+
 class Versioned(Base):
     __tablename__ = "versioned"
     name: Mapped[str] = mapped_column(primary_key=True)
@@ -63,6 +85,15 @@ def test_model_reads_what_was_loaded_by_its_attribute_names(shop, engine):
             ("Ann", State.OPEN, "none", False),
             ("Di", State.PAID, "none", True),
         ]
+
+
+def test_decorated_type_that_changes_no_value_is_loaded(shop, engine):
+    assert shop.load(shop.register(Plan), "name,period\na,30 days\nb,\n") == {}
+    with Session(engine) as session:
+        found = session.execute(select(Plan.level, Plan.period).order_by(Plan.name)).all()
+    assert found == [("basic", timedelta(days=30)), ("basic", timedelta(hours=-2))]
+    with pytest.raises(ConfigError, match="code has a class that only"):
+        shop.send(shop.register(Plan), "name,code\na,x\n")
 
 
 def test_what_needs_sqlalchemy_itself_is_refused(shop, engine):
