@@ -38,7 +38,7 @@ class Layout:
     lacking_privileges: list[str]
 
     def __init__(
-        self, model: Model, columns: list[Column], withheld: dict[str, str], indexes: Iterable[tuple[bool, list[str]]]
+        self, model: Model, columns: list[Column], withheld: dict[str, str], indexes: Sequence[tuple[bool, list[str]]]
     ) -> None:
         self.sql = model.sql
         self.all_columns = columns
@@ -59,6 +59,9 @@ class Layout:
         }
         index = _choose_index(indexes, model.key, parameters, where)
         self.key = sorted(parameters[name] for name in index if name in parameters)
+        primary = next((names for is_primary, names in indexes if is_primary), [])
+        #: The parameters of the primary key that are not in `key`. Only a new record takes their values.
+        self.other_primary = [parameters[name] for name in primary if name in parameters and name not in index]
         self._cleaners = {name: column.clean for name, column in self.columns.items()}
 
         fixed = [(one, where[one.name]) for one in columns if one.name in where]

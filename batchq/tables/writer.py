@@ -81,6 +81,7 @@ class Writer:
         updated = ", ".join(map(" = ".join, self._updated(names, defaults).items()))
         changes = f"{layout.differs(names)} AND ({layout.is_foreign or 'false'}) IS NOT TRUE"
         data = to_json(rows)
+        self._check_primary_key(names, data)
         expected = self._expected_writes(layout.source(defaults.columns), changes, data)
 
         def statement(json: str) -> str:
@@ -104,6 +105,20 @@ class Writer:
             raise RowRefused("the record with this key has other values than `where`, so it has another owner")
         return written.refused
 
+    def _check_primary_key(self, names: list[str], data: str) -> None:
+        """Links and other systems know a record by its primary key, so no row may change that."""
+        layout = self._layout
+        new = layout.updates(name for name in layout.other_primary if name in names)
+        if not new:
+            return
+        differs = " OR ".join(f"t.{layout.columns[name].sql} IS DISTINCT FROM {value}" for name, value in new.items())
+        source = layout.source(layout.named([*layout.key, *new]))
+        if self._exists(f"{layout.sql} t JOIN {source} ON {layout.same_key} WHERE {differs}", data):
+            raise RowRefused(
+                f"the record with this key has another primary key ({', '.join(new)}), which no row can change. "
+                "Correct that column, or leave it out"
+            )
+
     def _expected_writes(self, source: str, changes: str, data: str) -> int:
         """Count the records that must be written, if a trigger can prevent that. Refuse the keys that cannot be new."""
         layout = self._layout
@@ -126,7 +141,8 @@ class Writer:
 
     def _updated(self, names: Collection[str], defaults: _Defaults) -> dict[str, str]:
         layout = self._layout
-        values = {layout.columns[name].sql: value for name, value in layout.updates(names).items()} | layout.fixed
+        new = layout.updates(name for name in names if name not in layout.other_primary)
+        values = {layout.columns[name].sql: value for name, value in new.items()} | layout.fixed
         return self._with_defaults(values, self._model.on_update, defaults) if values else {}
 
     def _with_defaults(

@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from batchq import App, tables
+from batchq import App, State, tables
 from batchq.errors import ConfigError
 from batchq.features.imports.send.run import ChunkSender
 from tests.support.dependencies import unavailable
@@ -68,6 +68,24 @@ def test_pack_of_a_killed_worker_runs_whole_again(place, postgres):
     done = place.run("start", "shop:app", "-n", "1", "--burst")
     assert postgres.execute("SELECT count(*) FROM orders") == [(2,)], done
     assert place.store.stats("orders").totals["enqueued"] == 1
+
+
+def test_rows_that_were_imported_without_the_app_are_refused(place, postgres):
+    postgres.execute(TABLE)
+    place.write("shop.py", APP.format(postgres.url))
+    place.write("orders.csv", "number;total\n1;1.200\n2;1.000,5\n")
+    place.imported("orders.csv", "--job", "orders", "--queue", "orders", "--no-check")
+    work(place)
+    assert postgres.execute("TABLE orders") == []
+    dead = place.jobs("orders", State.DEAD)
+    assert ["imported without the app" in job.errors[0]["error"] for job in dead] == [True, True]
+
+    # With --id, each row has a job of its own.
+    place.imported("orders.csv", *IMPORT, "--restart", "--id", "number")
+    place.write("jobs.ndjson", '{"job": "orders", "kwargs": {"number": 3, "total": "3"}}\n')
+    place.imported("jobs.ndjson", "--envelope", "--app", "shop:app")
+    work(place)
+    assert postgres.execute("SELECT total::text FROM orders ORDER BY number") == [("1200.00",), ("1000.50",), ("3.00",)]
 
 
 def test_check_reports_a_missing_table_and_key(spool, postgres):

@@ -96,6 +96,35 @@ def test_earlier_of_two_rows_with_one_key_is_rejected_even_in_another_pack(shop,
         assert shop.sql("SELECT count(*), min(v) FILTER (WHERE k = 7) FROM t") == [(2100, 1)]
 
 
+def test_replaced_row_does_not_win_when_the_failed_rows_are_corrected(shop, pairs):
+    imported = shop.send(pairs, "k,v\n1,1\n1,2\n2,-1\n3,3\n3,4\n5,five\n5,six\n")
+    for edits in ({'"2","-1"': '"2","9"', '"3","3"': '"4","3"', '"five"': '"5"', '"six"': '"6"'}, {}):
+        shop.jobs.run_pending()
+        text = b"".join(imported.failed().csv()).decode()
+        for old, new in edits.items():
+            text = text.replace(old, new)
+        shop.send(pairs, text)
+    shop.jobs.run_pending()
+    assert shop.sql("TABLE t ORDER BY k") == [(1, 2), (2, 9), (3, 4), (4, 3), (5, 6)]
+    assert [line for line, reason in reasons(imported).items() if "a later row" in reason] == [2, 7]
+
+
+@pytest.mark.parametrize(
+    ("kind", "ids"),
+    [
+        ("uuid DEFAULT gen_random_uuid()", [f"a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a1{n}" for n in range(4)]),
+        ("int GENERATED ALWAYS AS IDENTITY", ["10", "11", "12", "13"]),
+    ],
+)
+def test_row_that_finds_its_record_by_another_key_cannot_change_the_primary_key(shop, kind, ids):
+    shop.sql(f"CREATE TABLE t (id {kind} PRIMARY KEY, sku text UNIQUE, v int)")
+    handler = shop.register("t", key="sku")
+    assert shop.load(handler, "id,sku,v\n{},a,1\n{},b,1\n".format(*ids)) == {}
+    failed = shop.load(handler, "id,sku,v\n{0},a,2\n{2},b,2\n{3},c,2\n".format(*ids))
+    assert "another primary key (id)" in failed[3]
+    assert shop.sql("SELECT id::text, v FROM t ORDER BY sku") == [(ids[0], 2), (ids[1], 1), (ids[3], 2)]
+
+
 def test_database_decides_which_keys_are_equal(shop):
     shop.sql("CREATE TABLE t (k uuid PRIMARY KEY, v int)")
     key = "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"

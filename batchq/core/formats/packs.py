@@ -25,6 +25,8 @@ from batchq.job import Edit, Job
 
 #: The keys that an import adds to each job's metadata.
 FILE_KEY, LINE_KEY = "import_file", "import_line"
+#: It is added if the importer has had a table's handler, which refuses any other imported row.
+CHECKED_KEY = "import_checked"
 #: Only a pack's first attempt calls the handler. The others enqueue its rows.
 _MAX_ATTEMPTS = 10
 

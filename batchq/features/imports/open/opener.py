@@ -76,6 +76,13 @@ class Input:
         """Set if the rows are for a handler from `tables.register`."""
         return self.parameters.layout
 
+    @property
+    def knows_table(self) -> bool:
+        """Whether a row can be for such a handler, and the importer has that."""
+        if (handlers := self.envelope_handlers) is not None:
+            return any(handlers.get(name).table for name in handlers.names())
+        return self.layout is not None
+
 
 class _Rules(NamedTuple):
     """How a file is to be read."""

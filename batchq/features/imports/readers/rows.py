@@ -11,6 +11,8 @@ from batchq.core.util.text import abridge
 #: The maximum bytes of text, and characters of the reason, that are kept for a rejected row.
 RAW_MAX = 64 << 10
 REASON_MAX = 500
+#: Starts the reason for a table's row that must not overwrite a later one.
+HAS_LATER_ROW = "a later row has the same key"
 
 
 class Unreadable(Exception):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from batchq.client.producer import Producer
 from batchq.core.formats.batch import pack_id
-from batchq.core.formats.packs import FILE_KEY, LINE_KEY
+from batchq.core.formats.packs import CHECKED_KEY, FILE_KEY, LINE_KEY
 from batchq.core.formats.record import with_fields
 from batchq.core.formats.states import ResultCode
 from batchq.core.storage.chunks import chunked
@@ -158,6 +158,8 @@ class ChunkSender:
     metadata: dict[str, Any] = field(default_factory=dict)
     #: An envelope can name its own queue, and have metadata, to which only the import's `metadata` is added.
     has_envelopes: bool = False
+    #: See `Input.knows_table`.
+    knows_table: bool = False
     #: Set if the ids come from a column.
     ids: IdCheck | None = None
     #: Whether a job without a given id can be a duplicate.
@@ -234,7 +236,8 @@ class ChunkSender:
 
         This happens after the chunk is cut, so that its boundaries are those of earlier releases.
         """
-        start = b',"metadata":' + orjson.dumps(self.metadata | {FILE_KEY: shorten(self.file, 100), LINE_KEY: 0})[:-2]
+        metadata = self.metadata | ({CHECKED_KEY: True} if self.knows_table else {})
+        start = b',"metadata":' + orjson.dumps(metadata | {FILE_KEY: shorten(self.file, 100), LINE_KEY: 0})[:-2]
         template = b"%b" + start.replace(b"%", b"%%") + b"%d}}"
         jobs = []
         for _, line, _, job, _, _ in chunk:

@@ -10,7 +10,7 @@ from batchq.core.storage.chunks import chunked
 from batchq.errors import ConfigError
 from batchq.features.imports.convert.build import Build
 from batchq.features.imports.open.opener import Input
-from batchq.features.imports.readers.rows import InputRefused, Row, TextRows, Unreadable, UnreadableRow
+from batchq.features.imports.readers.rows import HAS_LATER_ROW, InputRefused, Row, TextRows, Unreadable, UnreadableRow
 from batchq.features.imports.table.pages import Pages
 from batchq.features.imports.table.texts import RowTexts
 
@@ -126,7 +126,7 @@ class TableRows:
                 self._fates[position] = REPLACED
 
     def _reason_for_repeated(self) -> str:
-        return f"a later row has the same key ({', '.join(self._layout.key)}), and replaces this one"
+        return f"{HAS_LATER_ROW} ({', '.join(self._layout.key)}), and replaces this one"
 
     def replay(self) -> Iterator[Row | UnreadableRow]:
         """Yield the rows that run or are rejected, in the order of the file."""
