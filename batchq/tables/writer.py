@@ -15,6 +15,8 @@ from batchq.tables.refusals import PART, Written, run_in_parts
 
 type Row = dict[str, Any]
 
+_NEW_ID = "no record has this key, and only the table's sequence may choose a new one"
+_OTHER_ID = "the record with this key has another primary key ({}), which no row can change. Correct that column"
 #: For each foreign key that would delete or change other records, a query that names their table if there is one.
 _CASCADES = """
     SELECT format('(SELECT %L FROM %s c WHERE %s LIMIT 1)', conrelid::regclass, conrelid::regclass, (
@@ -33,6 +35,7 @@ class Writer:
         self._cursor = cursor
         self._keys = layout.source(layout.named(layout.key))
         self._records = f"{layout.sql} t JOIN {self._keys} ON {layout.same_key}"
+        self._is_new = f"t.{layout.columns[layout.key[0]].sql} IS NULL"
 
     def _exists(self, query: str, rows: str) -> bool:
         return self._cursor.execute(f"SELECT FROM {query} LIMIT 1", [rows]).rowcount > 0
@@ -62,17 +65,36 @@ class Writer:
     def merge(self, rows: list[Row]) -> dict[int, str]:
         """Insert or update rows from `Layout.clean`. Return the reasons for those that were left out, by index."""
         refused: dict[int, str] = {}
-        start = 0
         # The rows of a JSON file can have different columns.
-        for names, group in groupby(rows, dict.keys):
-            alike = list(group)
-            last_by_key = {tuple(str(row[name]) for name in self._layout.key): row for row in alike}
+        for names, group in groupby(enumerate(rows), lambda one: one[1].keys()):
+            alike = dict(group)
+            refused |= self._wrong_ids(names, alike)
+            indexes = [index for index in alike if index not in refused]
+            if not indexes:
+                continue
+            last_by_key = {tuple(str(rows[index][name]) for name in self._layout.key): rows[index] for index in indexes}
             # If a row is refused, an earlier one with its key must run after all.
-            may_leave_out = len(last_by_key) == len(alike) > 1
+            may_leave_out = len(last_by_key) == len(indexes) > 1
             found = self._merge(list(names), list(last_by_key.values()), may_leave_out=may_leave_out)
-            refused |= {start + index: reason for index, reason in found.items()}
-            start += len(alike)
+            refused |= {indexes[place]: reason for place, reason in found.items()}
         return refused
+
+    def _wrong_ids(self, names: Collection[str], rows: dict[int, Row]) -> dict[int, str]:
+        """Find the rows that would take a sequence's value, or change the primary key by which others know a record."""
+        layout = self._layout
+        is_numbered = any(layout.columns[name].is_numbered for name in layout.key)
+        ids = layout.updates(name for name in layout.other_primary if name in names)
+        if not (is_numbered or ids):
+            return {}
+        differs = " OR ".join(f"t.{layout.columns[name].sql} IS DISTINCT FROM {value}" for name, value in ids.items())
+        columns = layout.named([*layout.key, *ids])
+        query = f"""
+            SELECT s."#", {self._is_new} FROM {layout.source(columns, '"#" int')}
+            LEFT JOIN {layout.sql} t ON {layout.same_key}
+            WHERE CASE WHEN {self._is_new} THEN {is_numbered} ELSE {differs or "false"} END"""
+        data = to_json([{name: row[name] for name in columns} | {"#": index} for index, row in rows.items()])
+        other_id = _OTHER_ID.format(", ".join(ids))
+        return {index: _NEW_ID if is_new else other_id for index, is_new in self._cursor.execute(query, [data])}
 
     def _merge(self, names: list[str], rows: list[Row], *, may_leave_out: bool) -> dict[int, str]:
         layout = self._layout
@@ -81,7 +103,6 @@ class Writer:
         updated = ", ".join(map(" = ".join, self._updated(names, defaults).items()))
         changes = f"{layout.differs(names)} AND ({layout.is_foreign or 'false'}) IS NOT TRUE"
         data = to_json(rows)
-        self._check_primary_key(names, data)
         expected = self._expected_writes(layout.source(defaults.columns), changes, data)
 
         def statement(json: str) -> str:
@@ -105,29 +126,12 @@ class Writer:
             raise RowRefused("the record with this key has other values than `where`, so it has another owner")
         return written.refused
 
-    def _check_primary_key(self, names: list[str], data: str) -> None:
-        """Links and other systems know a record by its primary key, so no row may change that."""
-        layout = self._layout
-        new = layout.updates(name for name in layout.other_primary if name in names)
-        if not new:
-            return
-        differs = " OR ".join(f"t.{layout.columns[name].sql} IS DISTINCT FROM {value}" for name, value in new.items())
-        source = layout.source(layout.named([*layout.key, *new]))
-        if self._exists(f"{layout.sql} t JOIN {source} ON {layout.same_key} WHERE {differs}", data):
-            raise RowRefused(
-                f"the record with this key has another primary key ({', '.join(new)}), which no row can change. "
-                "Correct that column, or leave it out"
-            )
-
     def _expected_writes(self, source: str, changes: str, data: str) -> int:
-        """Count the records that must be written, if a trigger can prevent that. Refuse the keys that cannot be new."""
+        """Count the records that must be written, if a trigger can prevent that."""
         layout = self._layout
-        is_new = f"t.{layout.columns[layout.key[0]].sql} IS NULL"
-        new = f"{source} LEFT JOIN {layout.sql} t ON {layout.same_key} WHERE {is_new}"
-        if any(layout.columns[name].is_numbered for name in layout.key) and self._exists(new, data):
-            raise RowRefused("no record has this key, and only the table's sequence may choose a new one")
         if not layout.has_triggers:
             return 0
+        new = f"{source} LEFT JOIN {layout.sql} t ON {layout.same_key} WHERE {self._is_new}"
         [(count,)] = self._cursor.execute(f"SELECT count(*) FROM {new} OR {changes}", [data])
         return int(count)
 

@@ -89,10 +89,11 @@ def test_rows_that_were_imported_without_the_app_are_refused(place, postgres):
 
 
 def test_check_reports_a_missing_table_and_key(spool, postgres):
-    spool.write("shop.py", APP.format(postgres.url))
-    assert 'relation "orders" does not exist' in spool.run("check", "shop:app", "--json", X="1").out.replace('\\"', '"')
+    # This process imports the module, so no other test may use its name.
+    spool.write("checked_tables.py", APP.format(postgres.url))
+    assert 'relation "orders" does not exist' in spool.run("check", "checked_tables:app").out
     postgres.execute("CREATE TABLE orders (number int)")
-    assert "Warning: table orders: key= must name" in spool.run("check", "shop:app", X="1").out
+    assert "Warning: table orders: key= must name" in spool.run("check", "checked_tables:app").out
 
 
 @pytest.fixture

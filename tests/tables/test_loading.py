@@ -64,10 +64,14 @@ def test_file_that_does_not_fit_is_refused(shop, table, key, text, options, reas
     assert list(shop.app.jobs()) == []
 
 
-def test_key_from_a_used_sequence_only_updates(shop):
+def test_key_from_a_used_sequence_only_updates(shop, monkeypatch):
     shop.sql(PRODUCTS)
-    failed = shop.load(shop.register("products", key="id"), "id,sku,name\n3,c,New\n2,b,Edited\n")
+    calls, merge = [], Writer.merge
+    monkeypatch.setattr(Writer, "merge", lambda self, rows: calls.append(len(rows)) or merge(self, rows))
+    failed = shop.load(shop.register("products", key="id"), "id,sku,name\n3,c,New\n2,b,Edited\n1,b,Copy\n")
     assert "only the table's sequence" in failed[2]
+    assert "products_sku_key" in failed[4]
+    assert calls == [3]
     assert shop.sql("SELECT id, name FROM products ORDER BY id") == [(1, "Secret tea"), (2, "Edited")]
     assert shop.value("SELECT nextval('products_id_seq')") == 3
 
