@@ -12,7 +12,7 @@ from batchq.features.imports.convert.build import Build
 from batchq.features.imports.corrections.digests import ENQUEUED
 from batchq.features.imports.feed.key_file import Reason
 from batchq.features.imports.feed.records import Situation
-from batchq.features.imports.readers.rows import UnreadableRow
+from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.features.imports.readers.table import EMPTY, REPEATED_HEADER
 from batchq.features.imports.table.rows import REJECTED, REPLACED, Entry, TableRows
 from batchq.features.imports.table.texts import RowTexts
@@ -32,6 +32,17 @@ class TableFeedRows(TableRows):
         super().__init__(now.input, texts, build, resources, as_text=now.plan.pack_size > 0)
         self._key = now.key
         self._row_keys = now.row_keys
+        #: For JSON, a null for each key of the first objects that is a column of the table.
+        self._nulls: dict[str, None] = {}
+        if not now.input.opened.names:
+            plan = now.input.column_map.plan(tuple(now.input.sample.columns))
+            self._nulls = {key: None for key, name in plan.items() if name in texts.names}
+
+    def _entry(self, row: Row | UnreadableRow) -> Entry:
+        """Many exports omit a key whose value is null. The record must not keep its earlier value."""
+        if self._nulls and isinstance(row, Row) and type(row.value) is dict:
+            row = row._replace(value=self._nulls | row.value)
+        return super()._entry(row)
 
     def choose(self, stage: Stage) -> Counter[int]:
         """Decide which rows run, and count them by their `Reason`."""
