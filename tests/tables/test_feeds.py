@@ -11,6 +11,7 @@ import pytest
 from batchq import App
 from batchq.errors import ConfigError
 from batchq.features.imports.api import ImportStopped
+from batchq.features.imports.feed.actions import find_feed, request_run
 from batchq.features.imports.feed.run import FeedRun
 from batchq.features.imports.feed.table_records import TableRecords
 from batchq.features.imports.stored.state import ImportBusy
@@ -75,6 +76,15 @@ def test_edits_are_repaired_and_other_rows_do_not_run(shop, prices):
     assert shop.sql(RECORDS) == right
     assert shop.value("SELECT count(owner) FROM prices") == 39
     assert list(Path(shop.jobs.state_dir).glob("*.keys")) == []
+
+
+def test_key_that_a_json_object_omits_is_an_empty_cell(shop):
+    shop.sql("CREATE TABLE offers (id int PRIMARY KEY, discount int, stock int NOT NULL DEFAULT 0, note text)")
+    shop.sql("INSERT INTO offers VALUES (1, 5, 3, 'mine'), (2, 5, 3, 'mine')")
+    feed = shop.app.feed("offers", shop.register("offers"))
+    path = shop.write('{"ID": 1, "Discount": 5, "stock": 3}\n{"ID": 2}\n', suffix="ndjson")
+    assert [feed.run(path).wait().completed for _ in range(2)] == [1, 0]
+    assert shop.sql("SELECT * FROM offers ORDER BY id") == [(1, 5, 3, "mine"), (2, None, 0, "mine")]
 
 
 def test_state_says_when_the_table_was_compared(shop, prices):
@@ -261,6 +271,11 @@ def test_parent_leaves_with_its_children_under_a_restricting_key(postgres, tmp_p
         assert night(1, 0, 0) == ("current", "current", 20, 40)
         assert night(2, 2, 1) == ("incomplete", "current", 20, 39)
         assert night(3, 2, 4) == ("current", "current", 18, 36)
+        shop.sql("INSERT INTO houses VALUES (1); INSERT INTO flats VALUES (2, 1)")
+        for name in ("houses", "flats"):
+            request_run(app.producer.store, find_feed(app.producer.store, name), backup_age_ms=1000)
+        jobs.run_for("20m")
+        assert (houses.status().state, shop.value("SELECT count(*) FROM houses")) == ("current", 18)
 
 
 def test_removal_passes_up_through_three_tables(postgres, tmp_path):

@@ -66,7 +66,7 @@ def repeat_removals(store: Store, feed: FeedRecord, handlers: Mapping[str, str |
     `handlers` has the `on_removed` of each parent, by id.
     """
     applied = feed.applied
-    if applied is None or not (applied["removed"] or applied["changed"]):
+    if applied is None or feed.restored_ms or not (applied["removed"] or applied["changed"]):
         return
     parents = [one for one in read_records(store, feed.after) if one.table is not None]
     if not parents:
@@ -74,7 +74,7 @@ def repeat_removals(store: Store, feed: FeedRecord, handlers: Mapping[str, str |
     progress = Progress(store, [feed, *parents])
     own = progress.last_import(feed)
     # The feed's own dead removals complete later, once its children have freed their records.
-    freed = f"{applied['signature']} {own.dead if own else 0}"
+    freed = f"{applied['signature']} {feed.restore_id} {own.dead if own else 0}"
     if freed == feed.freed or progress.is_reading(feed) or (own is not None and own.waiting):
         return
     for parent in parents:
