@@ -30,7 +30,8 @@ _DESCRIPTION = """
     SELECT json_build_array(
         (SELECT json_agg(json_build_array(
             attname, quote_ident(attname), attnotnull, expression,
-            CASE WHEN has_sequence_privilege(counter, 'SELECT, USAGE')
+            counter,
+            CASE WHEN has_sequence_privilege(counter, 'SELECT')
                 THEN pg_sequence_last_value(counter::regclass) IS NOT NULL ELSE counter IS NOT NULL END,
             CASE WHEN attidentity = '' AND NOT has_sequence_privilege(counter, 'USAGE, UPDATE') THEN counter END,
             (SELECT json_agg((
@@ -71,6 +72,8 @@ class _Attribute(NamedTuple):
     sql: str
     is_required: bool
     default: str | None
+    sequence: str | None
+    #: Whether that sequence has given out a number, or the role may not find out.
     is_numbered: bool
     #: Its sequence, if the role may not use that.
     forbidden_sequence: str | None
@@ -127,11 +130,20 @@ class Catalog:
             element_type=element.sql,
             is_text=stored.category == "S",
             is_required=attribute.is_required or any(one.is_required for one in domains),
-            is_numbered=attribute.is_numbered or attribute.name in self._model.numbered,
+            is_numbered=attribute.name in self._model.numbered or _has_used_sequence(cursor, attribute),
             default=self._model.on_insert.get(attribute.name) or _default(cursor, expression, stored),
             choices=self._model.choices.get(attribute.name, labels),
             timezone=timezone,
         )
+
+
+def _has_used_sequence(cursor: Cursor[Any], attribute: _Attribute) -> bool:
+    """After `RESTART WITH` or `setval(..., false)`, only its position shows that a sequence has been used."""
+    if attribute.sequence is None or attribute.is_numbered:
+        return attribute.is_numbered
+    query = f"SELECT last_value <> seqstart FROM {attribute.sequence}, pg_sequence WHERE seqrelid = $1::text::regclass"
+    [(has_moved,)] = cursor.execute(query, [attribute.sequence]).fetchall()
+    return bool(has_moved)
 
 
 def _default(cursor: Cursor[Any], expression: str | None, stored: _Type) -> Default | None:

@@ -82,6 +82,15 @@ def test_ids_from_a_file_leave_an_unused_sequence_alone(shop):
     assert shop.sql("SELECT count(*), (SELECT is_called FROM t_k_seq) FROM t") == [(5, False)]
 
 
+@pytest.mark.parametrize("reset", ["SELECT setval('t_k_seq', 2, false)", "ALTER SEQUENCE t_k_seq RESTART WITH 2"])
+def test_sequence_that_was_set_to_its_next_number_counts_as_used(shop, reset):
+    shop.sql("CREATE TABLE t (k serial PRIMARY KEY, v int); INSERT INTO t (v) VALUES (7)")
+    shop.sql(reset)
+    with pytest.raises(ConfigError, match="from a sequence"):
+        shop.load("t", numbered(3))
+    assert shop.sql("SELECT k, v FROM t") == [(1, 7)]
+
+
 def test_sequence_that_the_column_does_not_own_counts_too(shop):
     shop.sql("CREATE SEQUENCE s; CREATE TABLE t (k int DEFAULT nextval('s') PRIMARY KEY); INSERT INTO t DEFAULT VALUES")
     with pytest.raises(ConfigError, match="from a sequence"):

@@ -316,8 +316,8 @@ def test_handler_for_a_whole_row_is_told_about_keywords(command, spool, paramete
     assert [job.kwargs for job in spool.jobs()] == [row]
 
 
-def test_import_without_an_app_says_that_it_checked_no_columns(command, spool):
+def test_only_an_import_with_no_check_leaves_its_columns_unchecked(command, spool):
     call = "import", spool.write("in.csv", "name\nAda\n"), "--job", "load", "--dry-run"
-    spool.run(*call).ended(0, "not compared with the handler")
-    assert "not compared" not in spool.run(*call, "--no-check").err
+    spool.run(*call, BATCHQ_APP="").refused(2, "--no-check")
+    spool.run(*call, "--no-check").ended(0)
     command("city: str", "in.csv", types=()).ended(2, "Missing columns: city")
