@@ -7,4 +7,4 @@ FOLDER = os.path.dirname(__file__)
 
 def python_path(*folders):
     """Return a value for PYTHONPATH that has these folders, and keeps the tests' patient timeouts."""
-    return os.pathsep.join([FOLDER, *map(str, folders)])
+    return os.pathsep.join(dict.fromkeys([FOLDER, *map(str, folders)]))

@@ -1,0 +1,17 @@
+"""A pool is a fork of the warm server, also in xdist's processes, unless its test is cold."""
+
+import sys
+
+import pytest
+
+from tests.support.pools import on_spool
+from tests.support.warm import is_cold
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the server needs Linux")
+
+
+@on_spool
+@pytest.mark.parametrize("kind", ["usual", pytest.param("cold", marks=pytest.mark.cold)])
+def test_pool_is_forked_unless_its_test_is_cold(rig, request, kind):
+    rig.app("import sys\nprint('is warm:', 'warm_server' in sys.modules, flush=True)")
+    assert f"is warm: {not is_cold(request.node)}" in rig.run_burst().log()
