@@ -12,9 +12,11 @@ from batchq import log
 @pytest.fixture(autouse=True)
 def restore_logging() -> Iterator[None]:
     logger = log.logger
-    before = logger.handlers[:], logger.level, logger.propagate
+    handlers, level, propagates = logger.handlers[:], logger.level, logger.propagate
     yield
-    logger.handlers[:], logger.level, logger.propagate = before
+    logger.handlers[:], logger.propagate = handlers, propagates
+    # An assignment would keep the cached answers of `isEnabledFor`.
+    logger.setLevel(level)
 
 
 @contextlib.contextmanager
@@ -24,7 +26,8 @@ def bare_root() -> Iterator[logging.Logger]:
     before = root.handlers[:], root.level
     root.handlers[:] = []
     yield root
-    root.handlers[:], root.level = before[0], before[1]
+    root.handlers[:] = before[0]
+    root.setLevel(before[1])
 
 
 def reasons(caplog, event):
