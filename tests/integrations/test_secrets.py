@@ -146,7 +146,6 @@ print([job.errors for job in app.jobs(state="dead")], list(app.runs()))
 """
 
 
-@pytest.mark.cold  # Sentry would send the variables of the warm server, which hold the environment.
 def test_masked_argument_is_in_no_other_text_of_a_pool(tmp_path):
     require("sentry_sdk", "opentelemetry.sdk")
     program = Program(tmp_path, {"tasks.py": SENTRY + REPEATING}, KEY="vK7pQ2wZ9x")
