@@ -51,20 +51,23 @@ class Layout:
         #: The columns that rows can have, by parameter.
         self.columns = _by_parameter(one for one in columns if one.name not in withheld)
         parameters = {column.name: name for name, column in self.columns.items()}
-        self.aliases: Mapping[str, str] = {
-            name: parameters[column] for name, column in model.attributes.items() if column in parameters
-        }
-        self.withheld: Mapping[str, str] = withheld | {
-            name: withheld[column] for name, column in model.attributes.items() if column in withheld
-        }
+        self.aliases: Mapping[str, str] = _by_attribute(model, parameters)
+        self.withheld: Mapping[str, str] = withheld | _by_attribute(model, withheld)
+        self._cleaners = {name: column.clean for name, column in self.columns.items()}
         index = _choose_index(indexes, model.key, parameters, where)
+        self._set_key(index, indexes, parameters)
+        self._set_conditions(index, where)
+
+    def _set_key(
+        self, index: Sequence[str], indexes: Sequence[tuple[bool, list[str]]], parameters: Mapping[str, str]
+    ) -> None:
         self.key = sorted(parameters[name] for name in index if name in parameters)
         primary = next((names for is_primary, names in indexes if is_primary), [])
         #: The parameters of the primary key that are not in `key`. Only a new record takes their values.
         self.other_primary = [parameters[name] for name in primary if name in parameters and name not in index]
-        self._cleaners = {name: column.clean for name, column in self.columns.items()}
 
-        fixed = [(one, where[one.name]) for one in columns if one.name in where]
+    def _set_conditions(self, index: Sequence[str], where: Mapping[str, Any]) -> None:
+        fixed = [(one, where[one.name]) for one in self.all_columns if one.name in where]
         #: The values of `where` as SQL, by their columns as SQL.
         self.fixed = {column.sql: _literal(column, value) for column, value in fixed}
         tests = {column.name: _has_value(column, value) for column, value in fixed}
@@ -172,6 +175,10 @@ def copy_options(form: TextFormat, sql_of: Callable[[str], str]) -> str:
         if names:
             options.append(f"{option} ({', '.join(map(sql_of, names))})")
     return ", ".join(options)
+
+
+def _by_attribute(model: Model, by_column: Mapping[str, str]) -> dict[str, str]:
+    return {name: by_column[column] for name, column in model.attributes.items() if column in by_column}
 
 
 def _by_parameter(columns: Iterable[Column]) -> dict[str, Column]:
