@@ -8,9 +8,12 @@ import pytest
 
 from batchq import App, tables
 from batchq.errors import ConfigError
-from batchq.tables.writer import Writer
 from tests.support.dependencies import require
 from tests.tables.shop import reasons
+
+require("psycopg")
+
+from batchq.tables.writer import Writer  # noqa: E402
 
 PRODUCTS = """
     CREATE TABLE products (id serial PRIMARY KEY, sku text NOT NULL UNIQUE, name text NOT NULL, price numeric);
@@ -281,7 +284,6 @@ def test_threads_can_import_at_once(spool, postgres):
     ],
 )
 def test_registration_refuses_without_connecting(table, url, reason):
-    require("psycopg")
     with pytest.raises(ConfigError, match=reason) as caught:
         tables.register(App(), table, url)
     assert "hidden" not in str(caught.value)
