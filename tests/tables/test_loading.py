@@ -1,4 +1,4 @@
-"""Which records a file changes, and what happens if the database refuses or is away."""
+"""Which records a file changes, and what happens if the database refuses a row or is down."""
 
 import io
 import sys

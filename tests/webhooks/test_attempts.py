@@ -100,7 +100,7 @@ def test_attempt_without_a_response_says_why(app, harness):
 
 
 def test_attempt_behind_a_proxy_has_only_the_status(app, harness, receiver):
-    # The receiver stands in for the proxy, and so does not recognize its path.
+    # The receiver acts as the proxy, and so does not recognize its path.
     customers, log = logged(app, proxy=receiver.url)
     customers.set(f"http://127.0.0.1:{free_port()}/?Via=egress")
     customers.publish("evt")

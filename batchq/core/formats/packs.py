@@ -75,7 +75,7 @@ class PackText(NamedTuple):
         return self.form._asdict() | {"csv": self.csv}
 
     def rows(self) -> Iterator[dict[str, str | None]]:
-        """Raises ValueError or TypeError."""
+        """Yield each row by its columns' names. Raises ValueError or TypeError."""
         import csv
 
         csv.field_size_limit(max(csv.field_size_limit(), len(self.csv)))
