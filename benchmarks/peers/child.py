@@ -21,9 +21,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from payloads import PAYLOADS
-
 from peers.job import payload
+from support.payloads import PAYLOADS
 
 #: Jobs handed over at a time in bulk.
 STEP = 1000

@@ -9,11 +9,11 @@ from functools import partial
 from typing import Any
 
 import psutil
-import rig
-from payloads import PAYLOADS
 
 from peers import job
 from peers.trial import Failed, Note, Trial
+from support import rig
+from support.payloads import PAYLOADS
 
 Figures = dict[str, float]
 

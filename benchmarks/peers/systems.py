@@ -5,9 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from payloads import PAYLOADS
-
 from peers import environments
+from support.payloads import PAYLOADS
 
 ADAPTERS = Path(__file__).resolve().parent / "adapters"
 CHECKOUT = ADAPTERS.parents[2]

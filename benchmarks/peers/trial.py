@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 import psutil
-import rig
 
 from peers import environments, job
 from peers.systems import System
+from support import rig
 
 #: Notes are written to memory where there is a place for it.
 MEMORY = Path("/dev/shm") if os.access("/dev/shm", os.W_OK) else Path(tempfile.gettempdir())
@@ -82,7 +82,7 @@ class Trial:
             settings = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")}
             self._environment = settings | {
                 "BATCHQ_SPOOL": str(disk / "fallback"),
-                "PYTHONPATH": str(rig.HERE),
+                "PYTHONPATH": str(rig.ROOT),
                 "PYTHONUNBUFFERED": "1",
                 "PEERS_URL": url,
                 "PEERS_NOTES": str(self._notes),
@@ -106,7 +106,7 @@ class Trial:
         try:
             done = subprocess.run(
                 [*self._child, *args],
-                cwd=rig.HERE,
+                cwd=rig.ROOT,
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
@@ -141,7 +141,7 @@ class Trial:
             self._fleet.append(
                 psutil.Popen(
                     command,
-                    cwd=rig.HERE,
+                    cwd=rig.ROOT,
                     env=self._environment,
                     stdin=subprocess.DEVNULL,
                     stdout=self._out,

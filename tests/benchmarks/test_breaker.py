@@ -1,4 +1,4 @@
-"""Some cells of benchmarks/breaker.py, which compares a circuit breaker with having none in simulated time."""
+"""Some cells of the benchmark `breaker`, which compares a circuit breaker with having none in simulated time."""
 
 import logging
 import subprocess
@@ -8,9 +8,9 @@ import pytest
 
 from tests.support.benchmarks import BENCHMARKS, import_benchmark
 
-Options = import_benchmark("circuits.simulation").Options
-simulate = import_benchmark("circuits.simulation").simulate
-faults = import_benchmark("circuits.verdict").faults
+Options = import_benchmark("webhooks.circuits.simulation").Options
+simulate = import_benchmark("webhooks.circuits.simulation").simulate
+faults = import_benchmark("webhooks.circuits.verdict").faults
 
 
 @pytest.fixture
@@ -55,5 +55,5 @@ def test_webhooks_deliver_the_events_that_a_receiver_refuses_for_a_while(cell):
 @pytest.mark.process
 @pytest.mark.slow
 def test_benchmark_counts_known_cells_separately():
-    command = [sys.executable, BENCHMARKS / "breaker.py", "--cells", "flaps-2/trickle", "bad-burst/backlog"]
+    command = [sys.executable, BENCHMARKS, "breaker", "--cells", "flaps-2/trickle", "bad-burst/backlog"]
     assert subprocess.check_output(command, text=True).endswith("Passed: 1. Known to fail: 1. Failed: 0.\n")

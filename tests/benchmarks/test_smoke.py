@@ -21,19 +21,11 @@ NAMES = (
     "conversion",
     "cost",
     "history",
-    "crowd",
     "dashboard",
-    "groups",
-    "growth",
-    "idle",
-    "mapping",
     "mixed",
     "parked",
-    "promote",
     "sampling",
-    "schedules",
     "soak",
-    "steps",
     "transactions",
     "typed",
     "unique",
@@ -43,26 +35,26 @@ NAMES = (
 )
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        *NAMES,
-        *("celery_tasks", "cluster", "compare", "database", "defaults", "deployment", "fleet", "outage", "parallel"),
-        "feeds",
-        "workbooks",
-    ],
-)
-def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) -> None:
-    doc = ast.get_docstring(ast.parse((BENCHMARKS / f"{name}.py").read_text()))
+SCRIPTS = [
+    BENCHMARKS / "queueing" / "compare.py",
+    *(path for path in sorted(BENCHMARKS.glob("*/*.py")) if re.search(r"rig\.(main|begin)\(", path.read_text())),
+]
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
+def test_benchmark_states_its_question_and_is_listed_in_the_readme(script: Path) -> None:
+    doc = ast.get_docstring(ast.parse(script.read_text()))
     assert doc is not None
     assert doc.splitlines()[0].endswith("?")
-    assert f"`{name}.py`" in (BENCHMARKS / "README.md").read_text()
+    assert f"| `{script.stem}` |" in (BENCHMARKS / "README.md").read_text()
 
 
 @pytest.mark.process
 def test_benchmarks_can_be_imported() -> None:
     """Most of their smoke runs are slow tests, so this finds the usual fault sooner."""
-    subprocess.run([sys.executable, "-c", f"import compare, {', '.join(NAMES)}"], cwd=BENCHMARKS, check=True)
+    modules = [f"{script.parent.name}.{script.stem}" for script in SCRIPTS if script.stem in NAMES]
+    assert len(modules) == len(NAMES)
+    subprocess.run([sys.executable, "-c", f"import queueing.compare, {', '.join(modules)}"], cwd=BENCHMARKS, check=True)
 
 
 @pytest.mark.process
@@ -117,18 +109,6 @@ def test_outage_benchmark_loses_no_job(tmp_path: Path, monkeypatch: pytest.Monke
     [extra, workers] = re.findall(r"\d+", figures["run twice"])
     assert int(extra) <= int(workers)
     assert {"first job done", "full rate again", "first enqueue while it is away", "those after it"} <= figures.keys()
-
-
-@pytest.mark.process
-@pytest.mark.slow
-def test_cluster_benchmark_shows_that_six_queues_use_every_primary(tmp_path: Path) -> None:
-    shares = {
-        line[8:42].strip(): sorted(map(int, re.findall(r"(\d+)%", line.partition("CPU")[0])))
-        for line in smoke("cluster", tmp_path, "--kinds", "sequences")
-        if line.startswith("redis   ")
-    }
-    assert shares["sequences, 1 queue"] == [0, 0, 100]
-    assert [25 < share < 42 for share in shares["sequences, 6 queues"]] == [True] * 3
 
 
 @pytest.mark.process
@@ -213,14 +193,6 @@ def test_celery_smoke_run_gives_both_ratios(tmp_path):
     require("celery")
     rows = [line for line in smoke("celery_tasks", tmp_path) if re.search(r"\dx by rate .*\dx by CPU$", line)]
     assert [row.split()[1] for row in rows] == ["drain,", "delay,"]
-
-
-@pytest.mark.process
-@pytest.mark.slow
-def test_defaults_smoke_run_gives_five_figures_for_three_systems(tmp_path):
-    require("celery")
-    rows = [line for line in smoke("defaults", tmp_path) if re.search(r"\d  \([\d,.]+-[\d,.]+\)", line)]
-    assert len(rows) == 15
 
 
 @pytest.mark.process

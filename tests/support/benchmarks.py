@@ -15,7 +15,7 @@ BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 def smoke(name: str, tmp: Path, *options: str) -> list[str]:
     """Run the benchmark and return the lines that it prints."""
     done = subprocess.run(
-        [sys.executable, str(BENCHMARKS / f"{name}.py"), "--smoke", "--server", flavours()[0], *options],
+        [sys.executable, str(BENCHMARKS), name, "--smoke", "--server", flavours()[0], *options],
         capture_output=True,
         text=True,
         # The benchmark must ignore the user's settings, so this URL is unreachable.

@@ -4,9 +4,8 @@ import os
 import sys
 from pathlib import Path
 
-from payloads import PAYLOADS
-
 from peers.job import arun, run
+from support.payloads import PAYLOADS
 
 PACKAGES = ("blitzq==1.1.0", "hiredis", "uvloop")
 ALSO = ("redis",)

@@ -1,0 +1,1 @@
+"""Benchmarks of what it costs to run pools, and of their recovery."""

@@ -1,0 +1,1 @@
+"""Benchmarks of enqueueing and running jobs."""

@@ -1,0 +1,1 @@
+"""The rig, the handlers and the payloads that the benchmarks share."""

@@ -1,0 +1,1 @@
+"""Benchmarks of sending and receiving webhooks."""
