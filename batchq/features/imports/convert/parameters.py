@@ -57,6 +57,10 @@ def _has_only_context_decorators(handler: HandlerSpec) -> bool:
     return inner is not function and not is_decorated(inner)
 
 
+def _shape_of(parameter: Parameter) -> str:
+    return parameter.kind.name + ("" if parameter.default is parameter.empty else "?")
+
+
 class Parameters:
     def __init__(
         self, handler: HandlerSpec | None, recorded: dict[str, str] | None = None, *, may_be_renamed: bool = False
@@ -79,7 +83,7 @@ class Parameters:
         self.names = [one.name for one in named]
         self.takes_any_name = self.arity is None or any(one.kind is one.VAR_KEYWORD for one in found)
         #: All that decides which rows fit: each parameter's kind, with "?" if it is optional.
-        self.shape = {one.name: one.kind.name + ("" if one.default is one.empty else "?") for one in found}
+        self.shape = {one.name: _shape_of(one) for one in found}
 
     def has_default(self, key: int | str) -> bool:
         """Return whether the parameter at this position, or of this name, is optional."""

@@ -156,6 +156,24 @@ def denied(where: str, what: str) -> StoreDenied:
     )
 
 
+def _refused_command(error: ErrorReply, where: str, failed_command: str) -> StoreDenied | None:
+    """Return the exception for a command that the server forbids or does not know."""
+    text = str(error)
+    if error.code == "NOPERM" or "ACL failure in script" in text or "user executing the script can't" in text:
+        what = f"{text} (command {failed_command})" if failed_command and failed_command not in text.lower() else text
+        return denied(where, what)
+    if "unknown command" in text:
+        return StoreDenied(
+            f"redis at {where} does not know a command that batchq needs: {text}; it is too old, or has renamed it"
+        )
+    if any(sign in text for sign in _REFUSED_IN_SCRIPT):
+        return StoreDenied(
+            f"redis at {where} refuses {failed_command.upper() or 'a command'} inside scripts, which batchq needs: "
+            f'{text}; use a server that allows it (see "Hosted services" in docs/redis.md)'
+        )
+    return None
+
+
 def raise_for(error: ErrorReply, where: str, failed_command: str = "", key: str = "", *, sent: bool = True) -> NoReturn:
     """Raise the exception for an error reply: AttemptFailed if the condition is temporary.
 
@@ -174,18 +192,8 @@ def raise_for(error: ErrorReply, where: str, failed_command: str = "", key: str 
     # An unauthenticated client gets this protocol error instead of NOAUTH for a long command.
     if code in _DENIED or "Protocol error: unauthenticated" in text:
         raise AttemptFailed(f"redis at {where}: {text}; check the user and password of the url", denied=True) from error
-    if code == "NOPERM" or "ACL failure in script" in text or "user executing the script can't" in text:
-        what = f"{text} (command {failed_command})" if failed_command and failed_command not in text.lower() else text
-        raise denied(where, what) from error
-    if "unknown command" in text:
-        raise StoreDenied(
-            f"redis at {where} does not know a command that batchq needs: {text}; it is too old, or has renamed it"
-        ) from error
-    if any(sign in text for sign in _REFUSED_IN_SCRIPT):
-        raise StoreDenied(
-            f"redis at {where} refuses {failed_command.upper() or 'a command'} inside scripts, which batchq needs: "
-            f'{text}; use a server that allows it (see "Hosted services" in docs/redis.md)'
-        ) from error
+    if (refusal := _refused_command(error, where, failed_command)) is not None:
+        raise refusal from error
     if code == "WRONGTYPE" or "WRONGTYPE" in text:
         what = f"the key {key}" if key else "a key of this prefix"
         raise StoreCorrupt(
