@@ -168,3 +168,20 @@ def test_check_lists_unsupported_settings(site):
 def test_pool_refuses_to_start(site, source, code, message):
     append(site, source)
     assert message in site.run("batchq", "start", "--burst", "shop:app", code=code)
+
+
+def test_import_refuses_text_for_a_tasks_numbers_until_their_types_are_listed(site):
+    append(
+        site,
+        """
+@app.task(name="add_cells", bind=True, shared=False, autoretry_for=[OSError])
+def add_cells(self, a: int, b: int, key):
+    app.note(key, a + b)
+""",
+    )
+    (site.folder / "sums.csv").write_text("a,b,key\n1,2,sum\n")
+    command = ("batchq", "import", "sums.csv", "--app", "shop:app", "--job", "add_cells")
+    assert "add_cells would receive a, b as text" in site.run(*command, code=2)
+    site.run(*command, "--types", "a:int,b:int")
+    site.burst()
+    assert site.notes("sum") == [3]

@@ -74,3 +74,26 @@ def test_a_pool_runs_tasks_and_follows_djangos_settings(site, store, servers):
     assert site.run("-c", READ, *ids).stdout == "3 found\n"
     status = json.loads(site.run(*MANAGE, "batchq", "status", "--json").stdout)
     assert status["queues"]["default"]["counts"]["dead"] == 3
+
+
+TYPED_TASK = """
+from decimal import Decimal
+
+@api.task(takes_context=True)
+def stock(context, sku: str, qty: int, is_sold: bool | None, price: Decimal):
+    note("stock", sku, qty, is_sold, price)
+"""
+
+
+@pytest.mark.parametrize(
+    ("flags", "names"), [((), "qty, is_sold"), (("--args",), "argument 2, argument 3")], ids=["names", "args"]
+)
+def test_import_refuses_text_for_a_tasks_numbers_until_their_types_are_listed(site, flags, names):
+    with (site.folder / "django_site" / "tasks.py").open("a") as file:
+        file.write(TYPED_TASK)
+    (site.folder / "stock.csv").write_text("sku,qty,is_sold,price\n007,2,false,1.50\n")
+    command = (*MANAGE, "batchq", "import", "stock.csv", "--job", "django_site.tasks.stock", *flags)
+    assert f"would receive {names} as text" in site.run(*command, code=2).stderr
+    site.run(*command, "--types", "qty:int,is_sold:bool?")
+    site.run(*MANAGE, "batchq", "start", "-n", "1", "--burst")
+    assert [note for note in site.notes() if len(note) == 5] == [["stock", "007", 2, False, "1.50"]]

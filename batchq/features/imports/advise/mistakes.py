@@ -10,6 +10,7 @@ from batchq.core.checks.type_check import TypeCheck
 from batchq.core.formats.record import handler_name
 from batchq.core.handlers.mistakes import Mistake
 from batchq.core.handlers.registry import HandlerSpec, Registry
+from batchq.core.values.arguments import ArgumentTypes
 from batchq.errors import ConfigError
 from batchq.features.imports.convert.annotations import allowed_classes, converts_positions
 from batchq.features.imports.convert.build import Build
@@ -47,7 +48,13 @@ def _never_converted(handler: HandlerSpec, input_: Input, build: Build) -> list[
     return [key for key in _left_as_text(input_, build) if _is_left_out(handler, key)]
 
 
-def check_listed_types(input_: Input, build: Build) -> None:
+def check_text_arguments(input_: Input, build: Build) -> None:
+    """Raise ConfigError if cells would arrive as text although other types are annotated."""
+    _check_listed_types(input_, build)
+    _check_task_types(input_, build)
+
+
+def _check_listed_types(input_: Input, build: Build) -> None:
     """Raise ConfigError if a list in --types leaves cells as text that their annotations would convert."""
     handler = input_.handler
     if handler is None or input_.types.converts or input_.types.follows_last_import:
@@ -61,6 +68,29 @@ def check_listed_types(input_: Input, build: Build) -> None:
             "that needs a type."
         )
         raise ConfigError(f"{input_.source.shown}: nothing was enqueued. {_describe_text(handler, left, reason)}")
+
+
+def _check_task_types(input_: Input, build: Build) -> None:
+    """Raise ConfigError if a Django or Celery task would get text where a listed type gives its annotated one."""
+    handler = input_.handler
+    if handler is None or handler.task is None:
+        return
+    types = ArgumentTypes(handler.task)
+    if left := [key for key in _first_text_arguments(input_, build) if _needs_listed_type(types, key)]:
+        raise ConfigError(
+            f"{input_.source.shown}: nothing was enqueued. {handler.name} would receive {_argument_names(left)} as "
+            "text instead of the annotated type, because the arguments of a Django or Celery task are not converted. "
+            "List the columns' types in --types (types= in Python), as in qty:int,price:float?. If text is intended, "
+            "annotate str."
+        )
+
+
+def _needs_listed_type(types: ArgumentTypes, key: int | str) -> bool:
+    try:
+        annotation = types.annotation_at(key)
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
+        return False
+    return not _allows_str(annotation) and not allowed_classes(annotation).isdisjoint((int, float, bool, list, dict))
 
 
 def _listed_arguments(input_: Input) -> set[int | str]:
@@ -83,20 +113,26 @@ def _left_as_text(input_: Input, build: Build) -> list[int | str]:
     handler, types = input_.handler, input_.types
     if handler is None or not types.is_default:
         return []
-    rows = islice(input_.sample.decoded_jobs(build), MAX_ROWS)
-    keys = dict.fromkeys(key for row in rows for key in _text_arguments(row))
-    left = [key for key in keys if not _accepts_text(handler, key)]
+    left = [key for key in _first_text_arguments(input_, build) if not _accepts_text(handler, key)]
     if not types.converts:
         return left
     return [key for key in left if _is_left_out(handler, key)]
 
 
 def _describe_text(handler: HandlerSpec, keys: Sequence[int | str], reason: str) -> str:
-    names = listed(f"argument {key + 1}" if isinstance(key, int) else key for key in keys)
     return (
-        f"{handler.name} receives {names} as text instead of the annotated type, because {reason} "
+        f"{handler.name} receives {_argument_names(keys)} as text instead of the annotated type, because {reason} "
         "If text is intended, annotate str, or give the handler validate=False."
     )
+
+
+def _argument_names(keys: Sequence[int | str]) -> str:
+    return listed(f"argument {key + 1}" if isinstance(key, int) else key for key in keys)
+
+
+def _first_text_arguments(input_: Input, build: Build) -> Iterable[int | str]:
+    rows = islice(input_.sample.decoded_jobs(build), MAX_ROWS)
+    return dict.fromkeys(key for row in rows for key in _text_arguments(row))
 
 
 def _text_arguments(row: Mapping[str, Any]) -> list[int | str]:
