@@ -269,9 +269,9 @@ CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
 
 
 def test_only_the_expected_blocks_are_not_run() -> None:
-    """These blocks install packages or need a damaged spool."""
+    """These blocks install packages, or need a damaged spool or PostgreSQL."""
     pages = Counter(line.partition(":")[0] for line in skipped_blocks(PAGES))
-    assert pages == {"README.md": 2, "tutorial.md": 1, "recovery.md": 1, "outbox.md": 1}
+    assert pages == {"README.md": 3, "tutorial.md": 1, "recovery.md": 1, "outbox.md": 1}
 
 
 def table_with(heading: str, page: Path) -> dict[str, dict[str, str]]:
