@@ -1,6 +1,6 @@
 # A Deployment of worker pools. See docs/deploy.md.
 #
-# A feed keeps the keys of its records in a folder that every pod must share, and that must outlast the pods. If your
+# Unless it loads a table, a feed keeps its keys in a folder that every pod must share, and that must outlast them. If your
 # app has one, remove each "## " below, and pass state_dir="/var/lib/feeds" to app.feed. See docs/feeds.md.
 ## apiVersion: v1
 ## kind: PersistentVolumeClaim
