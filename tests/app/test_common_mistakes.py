@@ -77,7 +77,7 @@ def test_runs_and_imports_have_async_forms(app, tmp_path):
 
 def test_every_method_that_uses_the_store_has_an_async_form():
     from batchq.features.batches.api import Batch
-    from batchq.features.imports.feed.declared import Feed
+    from batchq.features.feeds.declared import Feed
     from batchq.features.workflows.api import Workflow
     from batchq.features.workflows.builder import Step
 

@@ -15,7 +15,7 @@ print(sync.enqueue(user_id=7, full=False).created, sync.enqueue(8, Search("tea",
 KILLED_IMPORT = """
 import os
 from batchq.cli import main
-from batchq.features.imports.feed.key_file import KeyFile
+from batchq.features.feeds.key_file import KeyFile
 KeyFile.compare = lambda keys, **_: os._exit(9)
 main()
 """

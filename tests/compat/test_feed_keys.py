@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from batchq import App, Dead
-from batchq.features.imports.feed.actions import find_feed, mark_restored
-from batchq.features.imports.feed.key_file import VERSION
+from batchq.features.feeds.actions import find_feed, mark_restored
+from batchq.features.feeds.key_file import VERSION
 
 from .snapshot import DATA
 

@@ -18,7 +18,7 @@ from starlette.routing import Mount
 from batchq import App, Dead
 from batchq.dashboard import Dashboard, local_only
 from batchq.worker.runner import Runner
-from tests.features.imports.feed.prices import Prices
+from tests.features.feeds.prices import Prices
 from tests.support.browser import browser, page
 from tests.support.dashboard import HTML
 from tests.support.dependencies import require

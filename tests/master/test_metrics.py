@@ -13,7 +13,7 @@ import pytest
 import redis
 import yaml
 
-from batchq.features.imports.feed.record import FeedRecord
+from batchq.features.feeds.record import FeedRecord
 from batchq.features.metrics import store_metrics
 from batchq.features.schedules.queries import list_schedules
 from batchq.system.meters import BOUNDS_S

@@ -10,10 +10,10 @@ import pytest
 
 from batchq import App
 from batchq.errors import ConfigError
+from batchq.features.feeds.actions import find_feed, request_run
+from batchq.features.feeds.run import FeedRun
+from batchq.features.feeds.table_records import TableRecords
 from batchq.features.imports.api import ImportStopped
-from batchq.features.imports.feed.actions import find_feed, request_run
-from batchq.features.imports.feed.run import FeedRun
-from batchq.features.imports.feed.table_records import TableRecords
 from batchq.features.imports.stored.state import ImportBusy
 from tests.support.postgres import find_programs
 from tests.support.waiting import DEADLINE_S, until

@@ -11,9 +11,9 @@ from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
 from batchq.errors import QueueUnavailable
+from batchq.features.feeds.record import FeedRecord, read_records
+from batchq.features.feeds.status import FeedInfo, describe
 from batchq.features.history import queries as runs
-from batchq.features.imports.feed.record import FeedRecord, read_records
-from batchq.features.imports.feed.status import FeedInfo, describe
 from batchq.features.imports.reports.queries import ImportRecord, ImportStats, find_import, list_imports, read_import
 from batchq.features.imports.reports.tables import (
     FAILED_COLUMNS,

@@ -349,7 +349,7 @@ class LockedState:
         self.state = state
         #: See `batchq.features.imports.corrections.digests`.
         self.digests_path = path + ".rows"
-        #: See `batchq.features.imports.feed.key_file`. It is never deleted, because it lists what the target has.
+        #: See `batchq.features.feeds.key_file`. It is never deleted, because it lists what the target has.
         self.keys_path = path.removesuffix(".json") + ".keys"
         #: Whether an earlier run read the whole file.
         self.was_finished = state.finished

@@ -1,0 +1,107 @@
+"""The rows of a table's feed. Only those that differ from their records run."""
+
+import re
+from collections import Counter
+from contextlib import ExitStack
+from itertools import islice
+from typing import Any
+
+from batchq.core.handlers.tables import Stage
+from batchq.core.util.json import orjson
+from batchq.features.feeds.key_file import Reason
+from batchq.features.feeds.records import Situation
+from batchq.features.imports.convert.build import Build
+from batchq.features.imports.corrections.digests import ENQUEUED
+from batchq.features.imports.readers.rows import Row, UnreadableRow
+from batchq.features.imports.readers.table import EMPTY, REPEATED_HEADER
+from batchq.features.imports.table.rows import REJECTED, REPLACED, Entry, TableRows
+from batchq.features.imports.table.texts import RowTexts
+
+#: The rows that are left out. A copy repeats an earlier row of the file.
+_UNCHANGED, _COPY = 0, REPLACED + 1
+_IS_REJECTED = re.compile(b"%c" % REJECTED)
+
+
+class TableFeedRows(TableRows):
+    """See `ChosenRows`. As in any feed, all rows with one key and different values are rejected."""
+
+    _default_fate = _UNCHANGED
+
+    def __init__(self, now: Situation, build: Build, resources: ExitStack) -> None:
+        texts = RowTexts(now.input, now.plan.terms)
+        super().__init__(now.input, texts, build, resources, as_text=now.plan.pack_size > 0)
+        self._key = now.key
+        self._row_keys = now.row_keys
+        #: For JSON, a null for each key of the first objects that is a column of the table.
+        self._nulls: dict[str, None] = {}
+        if not now.input.opened.names:
+            plan = now.input.column_map.plan(tuple(now.input.sample.columns))
+            self._nulls = {key: None for key, name in plan.items() if name in texts.names}
+
+    def _entry(self, row: Row | UnreadableRow) -> Entry:
+        """Many exports omit a key whose value is null. The record must not keep its earlier value."""
+        if self._nulls and isinstance(row, Row) and type(row.value) is dict:
+            row = row._replace(value=self._nulls | row.value)
+        return super()._entry(row)
+
+    def choose(self, stage: Stage) -> Counter[int]:
+        """Decide which rows run, and count them by their `Reason`."""
+        self.compare(stage)
+        fates = self._fates
+        for name, positions in stage.differing():
+            reason = Reason[name].value
+            for position in positions:
+                if fates[position] == _UNCHANGED:
+                    fates[position] = reason
+        return Counter({reason: fates.count(reason) for reason in Reason})
+
+    def _add(self, stage: Stage, page: list[Entry]) -> None:
+        """A rejected row adds its key, so that its record does not count as absent."""
+        super()._add(stage, page)
+        rejected: dict[int, UnreadableRow] = {}
+        for entry in page:
+            for found in _IS_REJECTED.finditer(self._fates, entry.position, entry.position + entry.size):
+                row = self._with_reason(entry.part(*found.span()), found.start())
+                assert isinstance(row, UnreadableRow)
+                rejected[found.start()] = row
+        keys = [(position, key) for position, row in rejected.items() if (key := self._key_of(row))]
+        for position, _ in stage.add_rows(keys):
+            self._row_keys.note_unidentified(rejected[position])
+
+    def _key_of(self, row: UnreadableRow) -> dict[str, Any] | None:
+        text, cells = self._row_keys.rejected_key(row)
+        if text is None or cells is None or row.reason in (EMPTY, REPEATED_HEADER):
+            return None
+        try:
+            return self._layout.clean(self._key.arguments(orjson.loads(cells)))
+        except ValueError:
+            self._row_keys.note_unidentified(row)
+            return None
+
+    def _resolve_repeated(self, positions: list[int], *, differ: bool) -> None:
+        for position in positions if differ else positions[1:]:
+            if self._fates[position] == _UNCHANGED:
+                self._fates[position] = REPLACED if differ else _COPY
+
+    def _reason_for_repeated(self) -> str:
+        return f"another row has the same key ({self._key}), but other values"
+
+    def positions(self, reason: Reason, limit: int) -> list[int]:
+        return [found.start() for found in islice(re.finditer(b"%c" % reason, self._fates), limit)]
+
+    def __len__(self) -> int:
+        return self._count
+
+    @property
+    def copies(self) -> int:
+        return self._fates.count(_COPY)
+
+    @property
+    def leaves_rows_out(self) -> bool:
+        return _UNCHANGED in self._fates or _COPY in self._fates
+
+    def ends_with_known_row(self) -> bool:
+        return bool(self._fates) and self._fates[-1] in (_UNCHANGED, _COPY)
+
+    def outcome(self, index: int) -> int | None:
+        return ENQUEUED if self._fates[index] in (_UNCHANGED, _COPY) else None
