@@ -221,14 +221,7 @@ def declare(
     if not isinstance(handler, Call):
         raise ConfigError(f"feed {name}: {handler!r:.100} is not a handler. Decorate it with @app.job.")
     registry = app.producer.registry
-    if handler.name in registry and (table := registry.get(handler.name).table):
-        if given["key"]:
-            raise ConfigError(f"feed {name}: the key comes from the table. Pass another one to tables.register.")
-        if given.get("on_removed") is not None and not table.has_where:
-            raise ConfigError(f"feed {name}: {NEEDS_WHERE}")
-        given = {**given, "key": TABLE_KEY}
-    if not given["key"]:
-        raise ConfigError(f"feed {name}: key must name the columns that identify a record.")
+    given = _with_key(registry, handler, given)
     if given.get("dry_run") or given.get("restart"):
         raise ConfigError(f"feed {name}: dry_run and restart are for one import. Pass them to the feed's run().")
     if not isinstance(files, str | os.PathLike | None):
@@ -245,6 +238,21 @@ def declare(
         app._feed_patterns.add(os.path.abspath(pattern))
     registry.feeds[feed._id] = feed._declaration
     return feed
+
+
+def _with_key(registry: Registry, handler: Call[..., Any], given: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the options with their key, which for a table is the table's own. Raises ConfigError."""
+    name = given["name"]
+    table = registry.get(handler.name).table if handler.name in registry else None
+    if not table:
+        if not given["key"]:
+            raise ConfigError(f"feed {name}: key must name the columns that identify a record.")
+        return given
+    if given["key"]:
+        raise ConfigError(f"feed {name}: the key comes from the table. Pass another one to tables.register.")
+    if given.get("on_removed") is not None and not table.has_where:
+        raise ConfigError(f"feed {name}: {NEEDS_WHERE}")
+    return {**given, "key": TABLE_KEY}
 
 
 def _check_pack(registry: Registry, handler: Call[..., Any], given: Mapping[str, Any]) -> None:

@@ -81,10 +81,7 @@ def find_newest(pattern: str, last_signature: str, refused: set[str]) -> Deliver
     # A date in the part of the path that all files share orders nothing.
     shared = len(list(takewhile(lambda part: part == glob.escape(part), PurePath(pattern).parent.parts)))
     dates = {path: _date_in_path(PurePath(path).parts[shared:], times[path]) for path in times}
-    newest = max(times, key=lambda path: (times[path], path))
-    if dates[newest].date:
-        series = [path for path in times if dates[path].series == dates[newest].series]
-        newest = max(series, key=lambda path: (dates[path], times[path], path))
+    newest = _latest(times, dates)
     last_ns = 0 if last_signature in ("", _MISSING) else int(last_signature.split()[1])
     together = [path for path in times if times[path] > last_ns and abs(times[path] - times[newest]) < SAME_TIME_NS]
     # Files in two folders can have one signature.
@@ -96,6 +93,15 @@ def find_newest(pattern: str, last_signature: str, refused: set[str]) -> Deliver
             name = utf8(os.path.relpath(path, os.path.dirname(newest) or "."))
             return Delivery(newest, Rival(name, is_later_by_name=path > newest))
     return Delivery(newest, None)
+
+
+def _latest(times: dict[str, int], dates: dict[str, Dated]) -> str:
+    """Return the last modified path or, if that has a date, the latest one of its series."""
+    newest = max(times, key=lambda path: (times[path], path))
+    if not dates[newest].date:
+        return newest
+    series = [path for path in times if dates[path].series == dates[newest].series]
+    return max(series, key=lambda path: (dates[path], times[path], path))
 
 
 def _modification_times(pattern: str) -> dict[str, int]:

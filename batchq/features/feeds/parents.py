@@ -78,13 +78,18 @@ def repeat_removals(store: Store, feed: FeedRecord, handlers: Mapping[str, str |
     if freed == feed.freed or progress.is_reading(feed) or (own is not None and own.waiting):
         return
     for parent in parents:
-        found = progress.last_import(parent)
-        if found is not None and found.dead and not progress.is_reading(parent):
-            dead = Scan(store, [found.queue], [State.DEAD], Selection(batch=found.id)).matches(decode=True)
-            ids = [match.job.id for match in dead if match.job and match.job.job == handlers.get(parent.id)]
-            for part in batched(ids, MAX_JOBS, strict=False):
-                store.requeue(found.queue, part)
+        _requeue_dead_removals(store, parent, progress, handlers.get(parent.id))
     feed.save(store, {"freed": freed})
+
+
+def _requeue_dead_removals(store: Store, parent: FeedRecord, progress: Progress, on_removed: str | None) -> None:
+    found = progress.last_import(parent)
+    if found is None or not found.dead or progress.is_reading(parent):
+        return
+    dead = Scan(store, [found.queue], [State.DEAD], Selection(batch=found.id)).matches(decode=True)
+    ids = [match.job.id for match in dead if match.job and match.job.job == on_removed]
+    for part in batched(ids, MAX_JOBS, strict=False):
+        store.requeue(found.queue, part)
 
 
 def _outcome(parent: FeedRecord, found: ImportStats | None) -> str:

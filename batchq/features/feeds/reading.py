@@ -15,6 +15,7 @@ from batchq.core.util.json import orjson
 from batchq.features.feeds.handlers import Key
 from batchq.features.feeds.key_file import SEPARATOR, Entry, KeyFile, Reason
 from batchq.features.feeds.known_lines import KnownLines
+from batchq.features.feeds.records import ChosenRows
 from batchq.features.feeds.row_keys import RowKeys
 from batchq.features.imports.corrections.digests import ENQUEUED, digest_of, digests_of
 from batchq.features.imports.open.opener import Input
@@ -38,11 +39,14 @@ class _Page(NamedTuple):
     last: int
 
 
-class FeedRows:
+class FeedRows(ChosenRows):
     """The rows of the new file, and what becomes of each.
 
     A row's position is its line if lines can be skipped, and otherwise its index.
     """
+
+    _unchanged_fate = _UNCHANGED
+    _copy_fate = _COPY
 
     def __init__(self, input_: Input, key: Key, keys: KeyFile, row_keys: RowKeys) -> None:
         self._input = input_
@@ -185,15 +189,6 @@ class FeedRows:
 
     def ends_with_known_row(self) -> bool:
         return bool(self._fates) and self._keys.has_known_row(len(self._fates) - 1)
-
-    @property
-    def copies(self) -> int:
-        """The number of rows that repeat an earlier row of the file."""
-        return self._fates.count(_COPY)
-
-    @property
-    def leaves_rows_out(self) -> bool:
-        return _UNCHANGED in self._fates or _COPY in self._fates
 
     def outcome(self, index: int) -> int | None:
         """Return ENQUEUED for a row of the sample that is left out. See `Outcomes`."""

@@ -1,9 +1,10 @@
 """Where a feed learns what its target holds: from a key file (`key_records`), or from the table (`table_records`)."""
 
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 from batchq.client.producer import Producer
 from batchq.features.feeds.handlers import Key
@@ -38,17 +39,29 @@ class Situation:
     retry: Callable[..., Any]
 
 
-class ChosenRows(Protocol):
-    """See `FeedRows`."""
+class ChosenRows(ABC):
+    """The rows of the new file, and what becomes of each. See `FeedRows`."""
 
+    #: The fates of the rows that are left out: an unchanged row, and one that repeats an earlier row of the file.
+    _unchanged_fate: ClassVar[int]
+    _copy_fate: ClassVar[int]
+    #: A byte for each row.
+    _fates: bytearray
     left_out: int
 
     @property
-    def copies(self) -> int: ...
+    def copies(self) -> int:
+        return self._fates.count(self._copy_fate)
+
     @property
-    def leaves_rows_out(self) -> bool: ...
+    def leaves_rows_out(self) -> bool:
+        return self._unchanged_fate in self._fates or self._copy_fate in self._fates
+
+    @abstractmethod
     def ends_with_known_row(self) -> bool: ...
+    @abstractmethod
     def outcome(self, index: int) -> int | None: ...
+    @abstractmethod
     def replay(self) -> Iterator[Row | UnreadableRow]: ...
 
 

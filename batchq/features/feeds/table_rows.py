@@ -9,7 +9,7 @@ from typing import Any
 from batchq.core.handlers.tables import Stage
 from batchq.core.util.json import orjson
 from batchq.features.feeds.key_file import Reason
-from batchq.features.feeds.records import Situation
+from batchq.features.feeds.records import ChosenRows, Situation
 from batchq.features.imports.convert.build import Build
 from batchq.features.imports.corrections.digests import ENQUEUED
 from batchq.features.imports.readers.rows import Row, UnreadableRow
@@ -22,10 +22,12 @@ _UNCHANGED, _COPY = 0, REPLACED + 1
 _IS_REJECTED = re.compile(b"%c" % REJECTED)
 
 
-class TableFeedRows(TableRows):
-    """See `ChosenRows`. As in any feed, all rows with one key and different values are rejected."""
+class TableFeedRows(TableRows, ChosenRows):
+    """As in any feed, all rows with one key and different values are rejected."""
 
     _default_fate = _UNCHANGED
+    _unchanged_fate = _UNCHANGED
+    _copy_fate = _COPY
 
     def __init__(self, now: Situation, build: Build, resources: ExitStack) -> None:
         texts = RowTexts(now.input, now.plan.terms)
@@ -91,14 +93,6 @@ class TableFeedRows(TableRows):
 
     def __len__(self) -> int:
         return self._count
-
-    @property
-    def copies(self) -> int:
-        return self._fates.count(_COPY)
-
-    @property
-    def leaves_rows_out(self) -> bool:
-        return _UNCHANGED in self._fates or _COPY in self._fates
 
     def ends_with_known_row(self) -> bool:
         return bool(self._fates) and self._fates[-1] in (_UNCHANGED, _COPY)
