@@ -59,6 +59,10 @@ def redefines_class(new: type, old: type) -> bool:
     return new is not old and is_same_name and any(map(is_interactive, methods))
 
 
+#: The packages from which public classes have moved.
+_MOVED = ("batchq.core.", "batchq.features.imports.feed.")
+
+
 def public_class(module: str, name: str) -> Any:
     """Return one of batchq's public classes, or None. Stored data may name a module from which it has since moved."""
-    return getattr(sys.modules["batchq"], name, None) if module.startswith("batchq.core.") else None
+    return getattr(sys.modules["batchq"], name, None) if module.startswith(_MOVED) else None
