@@ -17,7 +17,7 @@ from batchq.cli.output import Column, OutputTable, clean, first_line, json_line,
 from batchq.cli.params import STATES, open_app, single_option, takes_json, takes_limit, takes_store
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
-from batchq.client.waits import WaitReason, explain_waits
+from batchq.client.wait_reasons import WaitReason, explain_waits
 from batchq.core.reporting.excerpts import excerpt
 from batchq.core.reporting.masked_jobs import mask_job
 from batchq.core.reporting.masking import hide_arguments, mask_text

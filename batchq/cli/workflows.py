@@ -21,7 +21,7 @@ from batchq.cli.params import (
 from batchq.cli.status import takes_interval
 from batchq.client.diagnosis import Diagnosis
 from batchq.client.polling import OutageTolerance
-from batchq.client.waits import explain_waits
+from batchq.client.wait_reasons import explain_waits
 from batchq.core.storage.store import Store
 from batchq.features.workflows.api import StepInfo, Workflow, WorkflowStats
 from batchq.features.workflows.queries import sample_steps

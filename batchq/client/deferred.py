@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from itertools import chain, compress
 from typing import Any
 
-from batchq.client import uncommitted, waiting
+from batchq.client import uncommitted, unsent_jobs
 from batchq.client.producer import Producer, SendResult, current_batch
 from batchq.client.refs import Enqueued, JobRef
-from batchq.client.waiting import Release, WaitingJob
+from batchq.client.unsent_jobs import Release, WaitingJob
 from batchq.core.handlers.options import JobOptions
 from batchq.errors import QueueFull, StoreError
 from batchq.job import IdempotencyKey, NewJob
@@ -75,12 +75,14 @@ class Receipt:
 
     def known_ids(self) -> list[str]:
         if self.is_waiting and self.has_key:
-            raise waiting.too_early(f"Another job may hold the unique key of {self.handler_name}, so its id is known")
+            raise unsent_jobs.too_early(
+                f"Another job may hold the unique key of {self.handler_name}, so its id is known"
+            )
         return self.ids
 
     def known_created(self) -> list[bool]:
         if self.is_waiting and (self.has_key or self.has_given_id):
-            raise waiting.too_early(f"Whether a job of {self.handler_name} is a duplicate is known")
+            raise unsent_jobs.too_early(f"Whether a job of {self.handler_name} is a duplicate is known")
         return self.created
 
 
@@ -130,7 +132,7 @@ class DeferredCall[R](Deferred):
         receipt = self.receipt
         receipt.is_waiting, receipt.release, receipt.created = True, release, [True] * len(self.jobs)
         if self._shows_ids:
-            self._registered = [waiting.register(self.producer, one, self.queue, release) for one in receipt.ids]
+            self._registered = [unsent_jobs.register(self.producer, one, self.queue, release) for one in receipt.ids]
 
     def _check_room(self) -> None:
         limit = self.producer.settings.pending_limit(self.queue)
@@ -239,7 +241,7 @@ class _DeferredRef[R](JobRef[R]):
         return self._receipt.is_waiting
 
     def _send_early(self) -> None:
-        waiting.send_early(self._receipt.release, f"A job of {self._receipt.handler_name} can give a result")
+        unsent_jobs.send_early(self._receipt.release, f"A job of {self._receipt.handler_name} can give a result")
 
 
 class EnqueuedLater(Enqueued):

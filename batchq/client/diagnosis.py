@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from batchq import log
 from batchq.client.producer import Producer
-from batchq.client.waits import WaitReason, explain_waits, served_queues
+from batchq.client.wait_reasons import WaitReason, explain_waits, served_queues
 from batchq.core.formats.states import State
 from batchq.core.reporting.masking import mask_text
 from batchq.core.reporting.selection import Outline

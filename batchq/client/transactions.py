@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 from weakref import ref
 
 from batchq.client.producer import Producer
-from batchq.client.waiting import in_owners_thread, send_early
+from batchq.client.unsent_jobs import in_owners_thread, send_early
 from batchq.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from batchq.system import scoreboard
 from batchq.system.scoreboard import Slot
 from batchq.system.threads import working_threads
 from batchq.worker.base import enforce_timeout, error_of, is_ended_by_handler
+from batchq.worker.batch_calls import BatchCall
 from batchq.worker.batch_runner import BatchRunner
-from batchq.worker.batched import BatchCall
 from batchq.worker.caller import Interrupted
 from batchq.worker.departure import Departure
 from batchq.worker.recycle import Recycling

@@ -14,7 +14,7 @@ from rich.cells import cell_len
 from batchq.cli import main, output
 from batchq.cli.exits import flush
 from batchq.cli.layout import Column, lay_out
-from batchq.client.waits import explain_waits
+from batchq.client.wait_reasons import explain_waits
 from tests.support.commands import BATCHQ, JobFactory, Run, environment
 from tests.support.facilities import needs_dev_full
 from tests.support.servers import free_port

@@ -12,7 +12,7 @@ from itertools import count
 import pytest
 
 from batchq import App, BatchqError, State, current_job, fixed
-from batchq.client.waits import needs_deployment
+from batchq.client.wait_reasons import needs_deployment
 
 CHANGES = ("add", "remove", "rename", "move")
 SEEDS = [14, pytest.param(500, marks=pytest.mark.chaos)]

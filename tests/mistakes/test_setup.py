@@ -7,7 +7,7 @@ import pytest
 
 from batchq import App, ConfigError
 from batchq.admin.checks.spool import check_spool
-from batchq.client.waits import explain_waits
+from batchq.client.wait_reasons import explain_waits
 from batchq.stores.factory import open_drain
 from batchq.stores.fallback.migration import migrate
 from tests.support.dependencies import require

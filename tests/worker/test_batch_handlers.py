@@ -14,7 +14,7 @@ from batchq.core.formats.record import stamp_row
 from batchq.core.settings.config import Settings
 from batchq.job import Claim, pack_row
 from batchq.testing import Harness, Ran
-from batchq.worker.batched import gather
+from batchq.worker.batch_calls import gather
 from batchq.worker.runner import Runner
 from tests.support.dependencies import require
 

@@ -12,7 +12,7 @@ from batchq import log
 from batchq.client import transactions
 from batchq.client.asynchronous import async_form
 from batchq.client.producer import Producer
-from batchq.client.waits import served_queues
+from batchq.client.wait_reasons import served_queues
 from batchq.context import job_here
 from batchq.core.handlers.registry import NAME, Registry
 from batchq.core.util.durations import Duration

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from batchq import BatchqError, ResultCode, Retry, State, current_job, fixed
-from batchq.client.waits import needs_deployment
+from batchq.client.wait_reasons import needs_deployment
 from tests.support.ordering import work_until_waited_for
 
 

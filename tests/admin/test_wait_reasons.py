@@ -5,7 +5,7 @@ from batchq.admin.failures import FAILED, group_failures
 from batchq.admin.overview import queue_health
 from batchq.admin.search import find_named
 from batchq.client.scan import Scan
-from batchq.client.waits import explain_waits
+from batchq.client.wait_reasons import explain_waits
 from batchq.core.storage.gates import Admission, LimiterSpec
 from tests.support.operations import register_worker, take
 
