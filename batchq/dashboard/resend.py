@@ -1,6 +1,9 @@
-"""The actions that do what `batchq resend` does: on a delivery's page, and in the row of an endpoint or host."""
+"""The actions that do what `batchq resend` does: on a delivery's page, and in the row of an endpoint or host.
 
-from batchq.client import deliveries
+`batchq.webhooks` needs aiohttp, so each action imports it only after it has found a delivery handler in the app.
+"""
+
+from batchq.client import resending
 from batchq.core.formats.states import State
 from batchq.core.util.durations import DAY
 from batchq.core.util.text import plural
@@ -17,6 +20,8 @@ _CLOSES = "Any open circuit of the endpoint or its host is closed."
 
 def resend_delivery(context: Context) -> ActionResult | ConfirmationPrompt:
     job = _require_delivery(context)
+    from batchq.webhooks import deliveries
+
     if "count" not in context.params:
         again = "The receiver has already accepted it. " if job.state is State.COMPLETED else ""
         return ConfirmationPrompt("Send this webhook now?", again + _CLOSES, {"count": 1})
@@ -26,6 +31,8 @@ def resend_delivery(context: Context) -> ActionResult | ConfirmationPrompt:
 def resend_dead(context: Context) -> ActionResult | ConfirmationPrompt:
     """Send the dead deliveries of a delivery's endpoint. An endpoint that refuses each event has no row of a limit."""
     job = _require_delivery(context)
+    from batchq.webhooks import deliveries
+
     asked_ms = context.number("before", context.now_ms)
     jobs = [one for one in deliveries.dead_to_same_endpoint(context.raw_store, job) if one.since_ms <= asked_ms]
     if "count" in context.params or not jobs:
@@ -37,8 +44,10 @@ def resend_dead(context: Context) -> ActionResult | ConfirmationPrompt:
 def resend_endpoint(context: Context) -> ActionResult | ConfirmationPrompt:
     """Send the deliveries that wait, and those that died in the day before the question."""
     limiter, registry = require_limiter(context), context.app.registry
-    if not deliveries.delivery_handlers(registry, limiter.gate.name):
+    if not resending.delivery_handlers(registry, limiter.gate.name):
         raise ConfigError(_NEEDS_APP)
+    from batchq.webhooks import deliveries
+
     asked_ms = context.number("before", context.now_ms)
     found = deliveries.select_under_circuit(
         context.raw_store, registry, limiter.queue, limiter.gate.name, asked_ms - DAY
@@ -65,6 +74,6 @@ def _require_delivery(context: Context) -> Job:
 
 
 def _send(context: Context, jobs: list[Job]) -> ActionResult:
-    if count := deliveries.resend(context.raw_store, context.queue, jobs, closing=context.app.registry):
+    if count := resending.resend(context.raw_store, context.queue, jobs, closing=context.app.registry):
         return ActionResult(f"Sending {plural(count, 'webhook')} now.")
     return ActionResult("There is nothing to resend.", changed=False)

@@ -8,7 +8,8 @@ from click.testing import CliRunner
 
 from batchq import App, BatchqError, Breaker, ConfigError, webhooks
 from batchq.cli import resend as command
-from batchq.client import deliveries
+from batchq.client import resending
+from batchq.webhooks import deliveries
 from tests.support.dashboard import connect
 from tests.webhooks.customers import URL, Customers
 from tests.webhooks.customers import app as app
@@ -170,8 +171,8 @@ def test_row_decodes_only_the_deliveries_to_its_host(app, harness, network, monk
     have_outage(customers, harness, network, URL, {"other": 400})
     have_outage(customers, harness, network, "http://LocalHost/hook", {"dead": 400})
     have_outage(customers, harness, network, "http://localhost:80/hook", {"retry": 503})
-    examined, circuits_of = [], deliveries.circuits_of
-    monkeypatch.setattr(deliveries, "circuits_of", lambda *given: examined.append(given) or circuits_of(*given))
+    examined, circuits_of = [], resending.circuits_of
+    monkeypatch.setattr(resending, "circuits_of", lambda *given: examined.append(given) or circuits_of(*given))
     found = deliveries.select_under_circuit(app.store, app.registry, "webhooks", circuit, 0)
     assert [job.kwargs["event_id"] for job in found] == ["retry", "dead"]
     assert len(examined) == 2

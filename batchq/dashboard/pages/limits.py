@@ -9,7 +9,7 @@ from starlette.exceptions import HTTPException
 from batchq.admin import herd
 from batchq.admin.overview import list_limiters, urgency
 from batchq.backoff import exponential, fixed, full_jitter
-from batchq.client.deliveries import delivery_handlers
+from batchq.client.resending import delivery_handlers
 from batchq.core.reporting.masking import mask_text
 from batchq.core.storage.gates import GateState, Limiter
 from batchq.dashboard import charts

@@ -1,36 +1,44 @@
-"""Finds the webhook deliveries of an endpoint, and sends them again."""
+"""Finds the deliveries of an endpoint by its URL or address, and sends its failed ones again."""
 
 import heapq
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime
 from itertools import chain
-from typing import Any
 
+from batchq.app import App
 from batchq.client import changes
+from batchq.client.resending import decoded, deliveries_under, resend
 from batchq.client.scan import Scan
 from batchq.core.formats.states import COUNTED, State
-from batchq.core.handlers.limits import limiters_for
 from batchq.core.handlers.options import fire_ms_of
-from batchq.core.handlers.registry import Duration, Registry, check_duration
+from batchq.core.handlers.registry import Duration, Named, Registry, check_duration, name_of
 from batchq.core.reporting.selection import Selection
 from batchq.core.storage.chunks import chunked
 from batchq.core.storage.store import Store
+from batchq.core.util.scalars import text_of
 from batchq.job import Job
-
-#: The keyword that marks a published delivery. Its address cannot, because a customer could enter that as a URL.
-PUBLISHED = "published_to"
-#: The name of the limit that a delivery handler has for each endpoint.
-ENDPOINT_LIMIT = "endpoint"
-MAX_PART = 64
-#: A customer or an endpoint's id. Without a colon in either, no two published deliveries have the same job id.
-ADDRESS_PART = re.compile(rf"[A-Za-z0-9._@+=-]{{1,{MAX_PART}}}")
-_ADDRESS = re.compile(f"{ADDRESS_PART.pattern}:{ADDRESS_PART.pattern}")
+from batchq.webhooks.addresses import PUBLISHED, delivery_id, is_address
+from batchq.webhooks.limits import ENDPOINT_LIMIT
 
 
-def delivery_id(event_id: str, address: str) -> str:
-    return f"{event_id}:{address}"
+def resend_failed(
+    app: App, url: str, *, since: datetime | Duration | None = None, job: str | Named | None = None
+) -> int:
+    """Requeue the dead deliveries to exactly this URL in their original order, and return their number.
+
+    `since` selects those that died after an aware datetime, or within that many seconds.
+    `job` selects one handler. Raises ConfigError, also if a job with this URL may not be a delivery, because
+    `app` lacks its handler.
+    """
+    selection = failed_since(Selection(job=name_of(job), endpoint=text_of(url)), since)
+    store = app.store
+    found = changes.select(Scan(store, store.queues(), [State.DEAD], selection, app.registry))
+    count = 0
+    for (queue, state), ids in found.items():
+        count += resend(store, queue, read(store, queue, ids, state))
+    app.producer.run_inline()
+    return count
 
 
 def failed_since(selection: Selection, since: datetime | Duration | None) -> Selection:
@@ -104,17 +112,13 @@ def select_under_circuit(store: Store, registry: Registry, queue: str, circuit: 
     """Return the deliveries of this circuit's endpoint or host that are delayed, or have died since then."""
     recent = Selection(since_at_ms=since_at_ms)
     handler, _, key = circuit.partition(f"/{ENDPOINT_LIMIT}:")
-    if handler in registry.deliveries and _ADDRESS.fullmatch(key):
+    if handler in registry.deliveries and is_address(key):
         # Published deliveries are found by their ids, which is far faster than decoding every job.
         published = list(select(store, queue, replace(recent, job=handler, endpoint=key), None))
         if published:
             return published
     delayed = deliveries_under(store, registry, queue, circuit, State.DELAYED, Selection())
     return [*delayed, *deliveries_under(store, registry, queue, circuit, State.DEAD, recent)]
-
-
-def _is_address(endpoint: str | None) -> bool:
-    return bool(_ADDRESS.fullmatch(endpoint or ""))
 
 
 def _ids_for(store: Store, queue: str, state: State, addresses: Sequence[str]) -> list[str]:
@@ -125,14 +129,14 @@ def _ids_for(store: Store, queue: str, state: State, addresses: Sequence[str]) -
 
 
 def _find(store: Store, queue: str, state: State, wanted: Selection) -> Iterator[Job]:
-    if not _is_address(wanted.endpoint):
+    if not is_address(wanted.endpoint):
         # A search rules out most jobs without decoding them.
         return decoded(Scan(store, [queue], [state], replace(wanted, search=wanted.endpoint)))
     return _matches(store, queue, [state], wanted, _ids_for(store, queue, state, [str(wanted.endpoint)]))
 
 
 def _find_event(store: Store, queue: str, wanted: Selection, event_id: str) -> Iterator[Job]:
-    if _is_address(wanted.endpoint):
+    if is_address(wanted.endpoint):
         return _matches(store, queue, COUNTED, wanted, [delivery_id(event_id, str(wanted.endpoint))])
     jobs = decoded(Scan(store, [queue], COUNTED, replace(wanted, search=event_id)))
     return (job for job in jobs if event_id in (job.id, str(job.kwargs.get("event_id", ""))))
@@ -143,86 +147,3 @@ def _matches(store: Store, queue: str, states: Sequence[State], wanted: Selectio
     # A job may have been delivered since its id was listed.
     jobs = (job for job in read_published(store, queue, wanted.job, ids) if job.state in states)
     return (job for job in jobs if wanted.wants(job, now_ms))
-
-
-# -- circuits
-
-
-def belongs_to(circuit: str, handler: str) -> bool:
-    """Return whether the circuit is one of the handler's own."""
-    return circuit.startswith((f"{handler}:", f"{handler}/"))
-
-
-def delivery_handlers(registry: Registry, circuit: str) -> list[str]:
-    """Return the delivery handlers that may have this circuit."""
-    return [handler for handler in registry.deliveries if belongs_to(circuit, handler)]
-
-
-def deliveries_under(
-    store: Store, registry: Registry, queue: str, circuit: str, state: State, selection: Selection
-) -> Iterator[Job]:
-    """Yield the selected deliveries that this circuit covers."""
-    for handler in delivery_handlers(registry, circuit):
-        # A search rules out most jobs without decoding them.
-        wanted = replace(selection, job=handler, search=_text_in_deliveries(registry, handler, circuit))
-        jobs = decoded(Scan(store, [queue], [state], wanted))
-        yield from (job for job in jobs if circuit in circuits_of(registry, job.job, job.args, job.kwargs))
-
-
-def _text_in_deliveries(registry: Registry, handler: str, circuit: str) -> str | None:
-    """Return the host or the customer that every delivery under this circuit names, if that is known."""
-    limit, _, key = circuit.partition(":")
-    if limit not in registry.deliveries[handler].limits_by_address:
-        return None
-    return key.partition("/")[0].rpartition(":")[0] or None
-
-
-def decoded(scan: Scan) -> Iterator[Job]:
-    return (match.job for match in scan.matches(decode=True) if match.job is not None)
-
-
-def circuits_of(registry: Registry, handler: str, args: Sequence[Any], kwargs: dict[str, Any]) -> set[str]:
-    try:
-        return {one.name for one in limiters_for(registry.get(handler).limits, handler, "", args, kwargs)}
-    except Exception:  # noqa: BLE001 - a delivery whose arguments do not fit the key function is under no circuit
-        return set()
-
-
-# -- sending again
-
-
-def resend(store: Store, queue: str, jobs: Iterable[Job], *, closing: Registry | None = None) -> int:
-    """Return the number of deliveries that were requeued, made due, or released from a circuit.
-
-    Every way of sending deliveries again ends here, and differs only in the jobs that it selects.
-    Circuits are closed only with `closing`, the registry that names them. A delivery that is scheduled keeps its time.
-    """
-    ended: dict[State, list[tuple[int, int, str]]] = {State.DEAD: [], State.COMPLETED: []}
-    has_failed: dict[str, bool] = {}
-    circuits: set[str] = set()
-    for job in jobs:
-        if closing is not None:
-            circuits |= circuits_of(closing, job.job, job.args, job.kwargs)
-        if job.state is State.DELAYED:
-            has_failed[job.id] = bool(job.errors)
-        elif job.state in ended:
-            ended[job.state].append((job.enqueued_ms, job.since_ms, job.id))
-    released = _close(store, queue, circuits, list(has_failed)) if circuits else set()
-    count = len(released)
-    for state, found in ended.items():
-        # Jobs that were enqueued in one millisecond keep the order in which they ended.
-        oldest_first = [job_id for _, _, job_id in sorted(found)]
-        count += changes.changed(changes.apply_to_ids("requeue", store, queue, state, oldest_first))
-    retries = [job_id for job_id, is_retry in has_failed.items() if is_retry and job_id not in released]
-    return count + changes.changed(changes.apply_to_ids("run", store, queue, State.DELAYED, retries))
-
-
-def _close(store: Store, queue: str, circuits: set[str], delayed: Sequence[str]) -> set[str]:
-    """Close the circuits, and return the ids of those delayed jobs that they held back."""
-    opened = {limiter.name for limiter in store.gates(queue, closed=False, names=circuits)}
-    held: set[str] = set()
-    for chunk in chunked(delayed, len):
-        held |= {job_id for job_id, name in store.monitor().limiters_of(queue, chunk).items() if name in opened}
-    for circuit in circuits:
-        store.mend(queue, circuit)
-    return held
