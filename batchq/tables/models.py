@@ -12,6 +12,10 @@ from batchq.tables.errors import RowRefused
 
 IS_PASSWORD = "holds the hashes of Django's passwords"
 _IS_CUSTOM = "has a class that only the application's own code can write"
+#: What a subclass of a Django field can define without changing how its values are stored or read.
+_OPTIONS_AND_FORMS = frozenset(
+    {"check", "deconstruct", "default_error_messages", "default_validators", "description", "formfield", "validate"}
+)
 _IDENTIFIER = r'"(?:[^"\0]|"")+"|[^\W\d][\w$]*'
 #: A password with one of these mistakes would be quoted in the driver's error.
 _UNESCAPED_PASSWORD = re.compile(r"%(?![0-9a-fA-F]{2})|@.*@|://[^@]*:[^@?]*/[^?]*@")
@@ -189,7 +193,7 @@ def _of_django(table: Any, url: str) -> Model:
 def _add_django_field(model: Model, one: Any) -> None:
     column, get_default = one.column, one.get_default
     model.attributes |= {one.name: column, one.attname: column}
-    if not type(one).__module__.startswith("django."):
+    if _is_custom_field(one):
         model.withheld[column] = _IS_CUSTOM
         get_default = lambda: one.get_prep_value(one.get_default())  # noqa: E731
     if one.choices and one.get_internal_type().endswith(("CharField", "SlugField", "TextField", "IntegerField")):
@@ -203,6 +207,17 @@ def _add_django_field(model: Model, one: Any) -> None:
             model.on_update[column] = model.on_insert[column]
     elif one.has_default() or (one.blank and one.get_default() in ("", b"")):
         model.on_insert[column] = Default(get_default, is_constant=not (one.has_default() and callable(one.default)))
+
+
+def _is_custom_field(one: Any) -> bool:
+    if hasattr(one, "base_field") and _is_custom_field(one.base_field):
+        return True
+    if type(one).__module__.startswith("django."):
+        return False
+    added = (kind for kind in type(one).__mro__ if not kind.__module__.startswith("django."))
+    names = {name for kind in added for name in vars(kind) if not name.startswith("__")}
+    # A relation's class can mark a tree, whose other columns must change with it.
+    return one.is_relation or not names <= _OPTIONS_AND_FORMS
 
 
 def _django_connection(table: Any) -> Any:

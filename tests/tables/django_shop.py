@@ -9,7 +9,9 @@ from pathlib import Path
 
 import django
 from django.conf import settings
+from django.contrib.postgres.fields import ArrayField
 from django.core.management import call_command
+from django.core.validators import MinValueValidator
 from django.db import connection, models, transaction
 from django.test import TestCase
 
@@ -33,6 +35,37 @@ from django.contrib.auth.models import User  # noqa: E402
 class Reversed(models.TextField):
     def get_prep_value(self, value):
         return value and value[::-1]
+
+
+class Described(Reversed):
+    description = "Its parent converts the values"
+
+
+class Barcode(models.BigIntegerField):
+    """Like many fields in real projects, it only changes Django's options and forms."""
+
+    description = "A barcode"
+    default_validators = (MinValueValidator(1),)
+
+    def __init__(self, **options):
+        super().__init__(**options | {"unique": True})
+
+    def formfield(self, **options):
+        return super().formfield(min_value=1, **options)
+
+
+class Parent(models.ForeignKey):
+    """Like the key of a tree, whose other columns must change with it."""
+
+
+class Label(models.Model):
+    barcode = Barcode()
+    text = Described(null=True)
+    lines = ArrayField(Reversed(), null=True)
+    parent = Parent("self", models.PROTECT, null=True)
+
+    class Meta:
+        app_label = "shop"
 
 
 class Category(models.Model):
@@ -86,6 +119,15 @@ class Loading(TestCase):
         assert load(Product, "sku,since\ntea,2027-01-31 06:00\n", "sku") == []
         assert Product.objects.get().since == NOON
 
+    def test_a_field_class_that_only_changes_options_and_forms_is_loaded(self):
+        assert load(Label, "barcode\n4006381333931\n", "barcode") == []
+        assert Label.objects.get().barcode == 4006381333931
+
+    def test_any_other_field_class_is_refused(self):
+        for column in ("text", "lines", "parent"):
+            with self.subTest(column), self.assertRaisesRegex(ConfigError, f"column {column} has a class"):  # noqa: PT027
+                load(Label, f"barcode,{column}\n1,\n", "barcode")
+
     def test_no_file_sets_a_password_or_an_id(self):
         User.objects.create(username="admin")
         for table in (User, "auth_user"):
@@ -110,4 +152,5 @@ if __name__ == "__main__":
     with connection.schema_editor() as editor:
         editor.create_model(Category)
         editor.create_model(Product)
+        editor.create_model(Label)
     unittest.main()
