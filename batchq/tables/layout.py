@@ -45,6 +45,8 @@ class Layout:
         where = model.where or {}
         if unknown := where.keys() - {one.name for one in columns}:
             raise Unusable(f"where= names {min(unknown)}, which is not one of its columns.")
+        if refused := (withheld.keys() & model.key) - where.keys():
+            raise Unusable(f"key= names {min(refused)}, which {withheld[min(refused)]}. Write a batch handler instead.")
         # A file's ids are not the application's, unless `key` says so.
         withheld |= {one.name: _IS_NUMBERED for one in columns if one.is_numbered and one.name not in model.key}
         withheld |= dict.fromkeys(where, _IS_FIXED)

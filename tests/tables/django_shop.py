@@ -60,7 +60,7 @@ class Parent(models.ForeignKey):
 
 class Label(models.Model):
     barcode = Barcode()
-    text = Described(null=True)
+    text = Described(null=True, unique=True)
     lines = ArrayField(Reversed(), null=True)
     parent = Parent("self", models.PROTECT, null=True)
 
@@ -127,6 +127,8 @@ class Loading(TestCase):
         for column in ("text", "lines", "parent"):
             with self.subTest(column), self.assertRaisesRegex(ConfigError, f"column {column} has a class"):  # noqa: PT027
                 load(Label, f"barcode,{column}\n1,\n", "barcode")
+        with self.assertRaisesRegex(ConfigError, "key= names text, which has a class"):  # noqa: PT027
+            load(Label, "text\ntea\n", "text")
 
     def test_no_file_sets_a_password_or_an_id(self):
         User.objects.create(username="admin")
