@@ -1,4 +1,4 @@
-"""Finds the deliveries of an endpoint by its URL or address, and sends its failed ones again."""
+"""Finds the deliveries of an endpoint by its URL or address."""
 
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
@@ -6,39 +6,18 @@ from dataclasses import replace
 from datetime import datetime
 from itertools import chain
 
-from batchq.app import App
 from batchq.client import changes
-from batchq.client.resending import decoded, deliveries_under, resend
+from batchq.client.resending import decoded, deliveries_under
 from batchq.client.scan import Scan
 from batchq.core.formats.states import COUNTED, State
 from batchq.core.handlers.options import fire_ms_of
-from batchq.core.handlers.registry import Duration, Named, Registry, check_duration, name_of
+from batchq.core.handlers.registry import Duration, Registry, check_duration
 from batchq.core.reporting.selection import Selection
 from batchq.core.storage.chunks import chunked
 from batchq.core.storage.store import Store
-from batchq.core.util.scalars import text_of
 from batchq.job import Job
 from batchq.webhooks.addresses import PUBLISHED, delivery_id, is_address
 from batchq.webhooks.limits import ENDPOINT_LIMIT
-
-
-def resend_failed(
-    app: App, url: str, *, since: datetime | Duration | None = None, job: str | Named | None = None
-) -> int:
-    """Requeue the dead deliveries to exactly this URL in their original order, and return their number.
-
-    `since` selects those that died after an aware datetime, or within that many seconds.
-    `job` selects one handler. Raises ConfigError, also if a job with this URL may not be a delivery, because
-    `app` lacks its handler.
-    """
-    selection = failed_since(Selection(job=name_of(job), endpoint=text_of(url)), since)
-    store = app.store
-    found = changes.select(Scan(store, store.queues(), [State.DEAD], selection, app.registry))
-    count = 0
-    for (queue, state), ids in found.items():
-        count += resend(store, queue, read(store, queue, ids, state))
-    app.producer.run_inline()
-    return count
 
 
 def failed_since(selection: Selection, since: datetime | Duration | None) -> Selection:
@@ -50,9 +29,6 @@ def failed_since(selection: Selection, since: datetime | Duration | None) -> Sel
         whole_ms = since.replace(microsecond=since.microsecond // 1000 * 1000)
         return replace(selection, since_at_ms=fire_ms_of(whole_ms, "since"))
     return replace(selection, since_ms=check_duration(since, "since"))
-
-
-# -- finding
 
 
 def newest_ids(store: Store, queue: str, handler: str, addresses: Sequence[str], limit: int) -> list[str]:
