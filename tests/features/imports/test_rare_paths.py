@@ -50,6 +50,11 @@ def test_ignored_column_can_have_a_type(shop):
     assert shop.work() == [(1,)]
 
 
+def test_header_that_starts_with_pk_is_not_taken_for_a_zip_file(shop):
+    shop.deploy("pkg_id: int").send("PKG_ID\n1\n")
+    assert shop.work() == [(1,)]
+
+
 def test_envelope_that_its_handler_cannot_take_is_rejected(shop):
     lines = [{"job": "load", "args": [1]}, {"job": "load", "args": [1, 2]}, {"job": 5}]
     shop.deploy("n").place.write("in.ndjson", "".join(json.dumps(line) + "\n" for line in lines))
