@@ -81,6 +81,6 @@ def test_fallback_spool_is_examined_and_forwarded(tmp_path, redis_server, prefix
 
 @pytest.mark.slow
 def test_command_that_needs_sqlite_says_so(tmp_path):
-    done = Program(tmp_path, {"main.py": COMMAND}).run("main.py", "enqueue", "save", code=1)
+    done = Program(tmp_path, {"main.py": COMMAND}).run("main.py", "enqueue", "save", "--no-check", code=1)
     assert "built without SQLite" in done.stderr
     assert "bug" not in done.stderr
