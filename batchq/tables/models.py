@@ -195,7 +195,7 @@ def _add_django_field(model: Model, one: Any) -> None:
     model.attributes |= {one.name: column, one.attname: column}
     if _is_custom_field(one):
         model.withheld[column] = _IS_CUSTOM
-        get_default = lambda: one.get_prep_value(one.get_default())  # noqa: E731
+        get_default = partial(_stored_default, one)
     if one.choices and one.get_internal_type().endswith(("CharField", "SlugField", "TextField", "IntegerField")):
         blank = [""] if one.blank else []
         model.choices[column] = frozenset([*blank, *(str(value) for value, _ in one.flatchoices)])
@@ -214,10 +214,23 @@ def _is_custom_field(one: Any) -> bool:
         return True
     if type(one).__module__.startswith("django."):
         return False
-    added = (kind for kind in type(one).__mro__ if not kind.__module__.startswith("django."))
-    names = {name for kind in added for name in vars(kind) if not name.startswith("__")}
     # A relation's class can mark a tree, whose other columns must change with it.
-    return one.is_relation or not names <= _OPTIONS_AND_FORMS
+    return one.is_relation or not _added_names(one) <= _OPTIONS_AND_FORMS
+
+
+def _added_names(one: Any) -> set[str]:
+    added = (kind for kind in type(one).__mro__ if not kind.__module__.startswith("django."))
+    return {name for kind in added for name in vars(kind) if not name.startswith("__")}
+
+
+def _stored_default(one: Any) -> object:
+    from django.db import connections, router
+
+    if _added_names(one).isdisjoint({"get_db_prep_save", "get_db_prep_value"}):
+        return one.get_prep_value(one.get_default())
+    value = one.get_db_prep_save(one.get_default(), connections[router.db_for_write(one.model)])
+    # psycopg's wrappers for JSON and bytes keep their value in `obj`.
+    return getattr(value, "obj", value)
 
 
 def _django_connection(table: Any) -> Any:

@@ -37,6 +37,13 @@ class Reversed(models.TextField):
         return value and value[::-1]
 
 
+class Sealed(models.TextField):
+    """Like some encrypted fields, it converts a value only when that is saved."""
+
+    def get_db_prep_save(self, value, connection):
+        return super().get_db_prep_save(value, connection)[::-1]
+
+
 class Described(Reversed):
     description = "Its parent converts the values"
 
@@ -81,6 +88,7 @@ class Product(models.Model):
     image = models.BinaryField(default=b"")
     labels = models.JSONField(default=list)
     secret = Reversed(default="abc")
+    token = Sealed(default="xyz")
     category = models.ForeignKey(Category, models.PROTECT, null=True)
     since = models.DateTimeField(null=True)
     changed = models.DateTimeField(auto_now=True)
@@ -108,6 +116,10 @@ class Loading(TestCase):
         tea = Product.objects.get()
         assert (tea.status, tea.stock, tea.category, tea.note) == ("d", 3, category, "")
         assert (bytes(tea.image), tea.labels, tea.secret) == (b"", [], "cba")
+
+    def test_a_default_is_converted_as_when_django_saves_it(self):
+        assert load(Product, "sku\ntea\n", "sku") == []
+        assert Product.objects.get().token == "zyx"
 
     def test_only_a_changed_record_gets_a_new_time(self):
         load(Product, "sku,stock\ntea,1\njam,1\n", "sku")
