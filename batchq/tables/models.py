@@ -191,6 +191,8 @@ def _of_django(table: Any, url: str) -> Model:
 
 
 def _add_django_field(model: Model, one: Any) -> None:
+    from django.utils.timezone import now
+
     column, get_default = one.column, one.get_default
     model.attributes |= {one.name: column, one.attname: column}
     if _is_custom_field(one):
@@ -205,6 +207,9 @@ def _add_django_field(model: Model, one: Any) -> None:
         model.on_insert[column] = Default(partial(one.pre_save, SimpleNamespace(), True))
         if one.auto_now:
             model.on_update[column] = model.on_insert[column]
+    elif any(kind.__name__ == "AutoLastModifiedField" for kind in type(one).__mro__):
+        # This is django-model-utils' `auto_now`. Its `get_default` always returns the time of the first call.
+        model.on_insert[column] = model.on_update[column] = Default(now)
     elif one.has_default() or (one.blank and one.get_default() in ("", b"")):
         model.on_insert[column] = Default(get_default, is_constant=not (one.has_default() and callable(one.default)))
 

@@ -14,6 +14,7 @@ from django.core.management import call_command
 from django.core.validators import MinValueValidator
 from django.db import connection, models, transaction
 from django.test import TestCase
+from django.utils import timezone
 
 from batchq import App, tables
 from batchq.errors import ConfigError
@@ -42,6 +43,13 @@ class Sealed(models.TextField):
 
     def get_db_prep_save(self, value, connection):
         return super().get_db_prep_save(value, connection)[::-1]
+
+
+class AutoLastModifiedField(models.DateTimeField):
+    """Like that of django-model-utils, it remembers its first default, and leaves the time to `pre_save`."""
+
+    def get_default(self):
+        return NOON
 
 
 class Described(Reversed):
@@ -92,6 +100,7 @@ class Product(models.Model):
     category = models.ForeignKey(Category, models.PROTECT, null=True)
     since = models.DateTimeField(null=True)
     changed = models.DateTimeField(auto_now=True)
+    modified = AutoLastModifiedField(default=timezone.now)
 
     class Meta:
         app_label = "shop"
@@ -126,6 +135,13 @@ class Loading(TestCase):
         before = dict(Product.objects.values_list("sku", "changed"))
         load(Product, "sku,stock\ntea,2\njam,1\n", "sku")
         assert [one.sku for one in Product.objects.all() if one.changed != before[one.sku]] == ["tea"]
+
+    def test_the_modified_time_of_model_utils_is_that_of_each_write(self):
+        load(Product, "sku,stock\ntea,1\n", "sku")
+        assert Product.objects.get().modified != NOON
+        Product.objects.update(modified=NOON)
+        load(Product, "sku,stock\ntea,2\n", "sku")
+        assert Product.objects.get().modified != NOON
 
     def test_times_are_in_the_projects_zone_which_the_session_does_not_keep(self):
         assert load(Product, "sku,since\ntea,2027-01-31 06:00\n", "sku") == []
