@@ -7,6 +7,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Never
 
+from batchq.core.util.json import orjson
 from batchq.errors import ConfigError
 from batchq.tables.errors import RowRefused
 
@@ -234,6 +235,8 @@ def _stored_default(one: Any) -> object:
     if _added_names(one).isdisjoint({"get_db_prep_save", "get_db_prep_value"}):
         return one.get_prep_value(one.get_default())
     value = one.get_db_prep_save(one.get_default(), connections[router.db_for_write(one.model)])
+    if isinstance(value, str) and one.get_internal_type() == "JSONField":
+        return orjson.loads(value)
     # psycopg's wrappers for JSON and bytes keep their value in `obj`.
     return getattr(value, "obj", value)
 

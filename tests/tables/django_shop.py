@@ -1,5 +1,6 @@
 """A Django project in Chicago, with its tests. `test_django` runs it, with a database in the PG variables."""
 
+import json
 import os
 import tempfile
 import unittest
@@ -52,6 +53,11 @@ class AutoLastModifiedField(models.DateTimeField):
         return NOON
 
 
+class Dumped(models.JSONField):
+    def get_db_prep_value(self, value, connection, prepared=False):
+        return json.dumps(value)
+
+
 class Described(Reversed):
     description = "Its parent converts the values"
 
@@ -97,6 +103,7 @@ class Product(models.Model):
     labels = models.JSONField(default=list)
     secret = Reversed(default="abc")
     token = Sealed(default="xyz")
+    options = Dumped(default=dict)
     category = models.ForeignKey(Category, models.PROTECT, null=True)
     since = models.DateTimeField(null=True)
     changed = models.DateTimeField(auto_now=True)
@@ -129,6 +136,7 @@ class Loading(TestCase):
     def test_a_default_is_converted_as_when_django_saves_it(self):
         assert load(Product, "sku\ntea\n", "sku") == []
         assert Product.objects.get().token == "zyx"
+        assert Product.objects.get().options == {}
 
     def test_only_a_changed_record_gets_a_new_time(self):
         load(Product, "sku,stock\ntea,1\njam,1\n", "sku")
