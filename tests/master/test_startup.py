@@ -138,6 +138,30 @@ os.fork = fork
     assert pool.stop() == 0
 
 
+NO_MEMORY = """
+import errno, mmap
+
+def map_unless_full(*args, original=mmap.mmap, **options):
+    if os.path.exists("full"):
+        raise OSError(errno.ENOMEM, "Cannot allocate memory")
+    return original(*args, **options)
+
+mmap.mmap = map_unless_full
+"""
+
+
+@on_spool
+def test_master_without_memory_for_another_worker_keeps_the_others(rig):
+    rig.app(NOOP + NO_MEMORY)
+    pool = rig.start(n=1)
+    rig.release("full")
+    pool.send(signal.SIGTTIN)
+    rig.until(lambda: pool.lines("fork_failed") or pool.process.poll(), "the master has tried to add a worker")
+    assert "Cannot allocate memory" in pool.lines("fork_failed")[0]
+    rig.until_started(rig.enqueue("noop"))
+    assert pool.stop() == 0
+
+
 @on_spool
 def test_signals_that_do_not_stop_a_pool_are_handled_after_the_import(rig: Rig) -> None:
     rig.app("open('importing', 'w').close()\nhold()")
