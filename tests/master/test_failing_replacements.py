@@ -100,7 +100,7 @@ def test_start_hook_that_hangs_is_reported_until_a_reload(rig):
     rig.enqueue("hang", "hung")
     rig.until_counts(dead=1)
     assert "have not returned" in rig.until(lambda: problems(rig), "the problem is published")[0]
-    assert "time limit" in pool.lines("boot_timed_out")[0]
+    assert "connect on first use" in pool.lines("boot_timed_out")[0]
     (rig.folder / "hung").unlink()
     pool.send(signal.SIGHUP)
     rig.enqueue("work")
