@@ -44,7 +44,7 @@ def test_pool_in_a_program_is_refused():
         ("spool status", "the host that has the spool"),
         ("top", "status --watch"),
         ("status", "BATCHQ_URL"),
-        ("enqueue note", "BATCHQ_URL"),
+        ("enqueue note --no-check", "BATCHQ_URL"),
     ],
 )
 def test_command_is_refused(batchq, command, remedy):
