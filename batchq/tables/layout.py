@@ -210,7 +210,7 @@ def _choose_index(
             return names
     raise Unusable(
         "key= must name the columns of a unique index, by which a row finds its record. "
-        "The default is the primary key, unless the application takes that from a sequence."
+        "The default is the primary key, unless the application takes that from a sequence or converts its values."
     )
 
 

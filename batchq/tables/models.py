@@ -52,6 +52,8 @@ class Model:
     withheld: dict[str, str] = field(default_factory=dict)
     #: The columns that the model fills from a sequence of its own.
     numbered: set[str] = field(default_factory=set)
+    #: Why no row may add a record, or "".
+    no_new_records: str = ""
     #: The only values that the application can read, as text.
     choices: dict[str, frozenset[str]] = field(default_factory=dict)
 
@@ -67,7 +69,18 @@ def model_of(table: Any, url: Any, key: str | Sequence[str], where: Mapping[str,
     model.key = [attributes.get(name, name) for name in map(str.strip, names)]
     if where is not None:
         model.where = {attributes.get(name, name): value for name, value in where.items()}
+        _check_where(model.where, model.withheld)
     return model
+
+
+def _check_where(where: Mapping[str, object], withheld: Mapping[str, str]) -> None:
+    """A value would be stored without its conversion, such as an encryption. NULL needs none."""
+    for name, value in where.items():
+        if name in withheld and value is not None:
+            raise ConfigError(
+                f"tables.register: where= names {name}, which {withheld[name]}. "
+                "Name another column, or write a batch handler."
+            )
 
 
 def _checked_url(url: Any) -> str:
@@ -192,16 +205,21 @@ def _of_django(table: Any, url: str) -> Model:
 
 
 def _add_django_field(model: Model, one: Any) -> None:
-    from django.utils.timezone import now
-
-    column, get_default = one.column, one.get_default
+    column = one.column
     model.attributes |= {one.name: column, one.attname: column}
     if _is_custom_field(one):
         model.withheld[column] = _IS_CUSTOM
-        get_default = partial(_stored_default, one)
     if one.choices and one.get_internal_type().endswith(("CharField", "SlugField", "TextField", "IntegerField")):
         blank = [""] if one.blank else []
         model.choices[column] = frozenset([*blank, *(str(value) for value, _ in one.flatchoices)])
+    _add_django_default(model, one)
+
+
+def _add_django_default(model: Model, one: Any) -> None:
+    from django.utils.timezone import now
+
+    column = one.column
+    get_default = partial(_stored_default, one) if _is_custom_field(one) else one.get_default
     if hasattr(one.default, "resolve_expression"):
         raise _unsupported(model.name, f"an expression as the default of {one.name}, instead of its db_default")
     if getattr(one, "auto_now", False) or getattr(one, "auto_now_add", False):
@@ -211,6 +229,11 @@ def _add_django_field(model: Model, one: Any) -> None:
     elif any(kind.__name__ == "AutoLastModifiedField" for kind in type(one).__mro__):
         # This is django-model-utils' `auto_now`. Its `get_default` always returns the time of the first call.
         model.on_insert[column] = model.on_update[column] = Default(now)
+    elif "pre_save" in _added_names(one):
+        model.no_new_records = (
+            f"no record has this key, and only Django can add one, because the field {one.name} computes its value "
+            "in pre_save. Write a batch handler, or register the table by its name and give that column values"
+        )
     elif one.has_default() or (one.blank and one.get_default() in ("", b"")):
         model.on_insert[column] = Default(get_default, is_constant=not (one.has_default() and callable(one.default)))
 

@@ -57,7 +57,9 @@ class Writer:
         if layout.fixed or not layout.columns.keys() >= set(form.columns) or layout.stamp(form.columns) != form.stamp:
             return False
         given = layout.named(form.columns).values()
-        if any(one.is_numbered for one in given) or self._model.on_insert.keys() - {one.name for one in given}:
+        if self._model.no_new_records or any(one.is_numbered for one in given):
+            return False
+        if self._model.on_insert.keys() - {one.name for one in given}:
             return False
         # A COPY that fails uses up the values of sequences, so a file that only updates should not try it.
         return not self._exists(self._records, to_json([next(text.rows())]))
@@ -80,21 +82,22 @@ class Writer:
         return refused
 
     def _wrong_ids(self, names: Collection[str], rows: dict[int, Row]) -> dict[int, str]:
-        """Find the rows that would take a sequence's value, or change the primary key by which others know a record."""
+        """Find the rows that may not add their record, or would change the primary key by which others know one."""
         layout = self._layout
         is_numbered = any(layout.columns[name].is_numbered for name in layout.key)
+        no_new = _NEW_ID if is_numbered else self._model.no_new_records
         ids = layout.updates(name for name in layout.other_primary if name in names)
-        if not (is_numbered or ids):
+        if not (no_new or ids):
             return {}
         differs = " OR ".join(f"t.{layout.columns[name].sql} IS DISTINCT FROM {value}" for name, value in ids.items())
         columns = layout.named([*layout.key, *ids])
         query = f"""
             SELECT s."#", {self._is_new} FROM {layout.source(columns, '"#" int')}
             LEFT JOIN {layout.sql} t ON {layout.same_key}
-            WHERE CASE WHEN {self._is_new} THEN {is_numbered} ELSE {differs or "false"} END"""
+            WHERE CASE WHEN {self._is_new} THEN {bool(no_new)} ELSE {differs or "false"} END"""
         data = to_json([{name: row[name] for name in columns} | {"#": index} for index, row in rows.items()])
         other_id = _OTHER_ID.format(", ".join(ids))
-        return {index: _NEW_ID if is_new else other_id for index, is_new in self._cursor.execute(query, [data])}
+        return {index: no_new if is_new else other_id for index, is_new in self._cursor.execute(query, [data])}
 
     def _merge(self, names: list[str], rows: list[Row], *, may_leave_out: bool) -> dict[int, str]:
         layout = self._layout

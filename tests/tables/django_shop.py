@@ -89,6 +89,22 @@ class Label(models.Model):
         app_label = "shop"
 
 
+class Slug(models.SlugField):
+    """Like those of django-extensions and django-autoslug, it computes its value from another field."""
+
+    def pre_save(self, model_instance, add):
+        return model_instance.title.lower()
+
+
+class Article(models.Model):
+    number = models.IntegerField(unique=True)
+    title = models.TextField()
+    slug = Slug(null=True)
+
+    class Meta:
+        app_label = "shop"
+
+
 class Category(models.Model):
     class Meta:
         app_label = "shop"
@@ -166,6 +182,19 @@ class Loading(TestCase):
         with self.assertRaisesRegex(ConfigError, "key= names text, which has a class"):  # noqa: PT027
             load(Label, "text\ntea\n", "text")
 
+    def test_where_cannot_store_a_value_without_its_fields_conversion(self):
+        for table, name in ((Product, "secret"), (Product, "token"), (User, "password")):
+            with self.subTest(name), self.assertRaisesRegex(ConfigError, f"where= names {name}") as caught:  # noqa: PT027
+                tables.register(App(), table, where={name: "hunter2"})
+            assert "hunter2" not in str(caught.exception)
+
+    def test_a_field_that_computes_its_value_allows_only_updates(self):
+        Article.objects.create(number=1, title="Tea")
+        (reason,) = load(Article, "number,title\n1,Green tea\n2,Jam\n", "number")
+        assert "slug computes its value" in reason
+        assert len(load(Article, "number,title\n3,Rye\n4,Oat\n", "number")) == 2
+        assert list(Article.objects.values_list("title", "slug")) == [("Green tea", "tea")]
+
     def test_no_file_sets_a_password_or_an_id(self):
         User.objects.create(username="admin")
         for table in (User, "auth_user"):
@@ -191,4 +220,5 @@ if __name__ == "__main__":
         editor.create_model(Category)
         editor.create_model(Product)
         editor.create_model(Label)
+        editor.create_model(Article)
     unittest.main()

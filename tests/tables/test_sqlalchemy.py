@@ -96,6 +96,13 @@ def test_decorated_type_that_changes_no_value_is_loaded(shop, engine):
         shop.send(shop.register(Plan), "name,code\na,x\n")
 
 
+def test_where_gives_a_converting_type_only_null(shop, engine):
+    with pytest.raises(ConfigError, match="where= names code, which has a class"):
+        shop.register(Plan, where={"code": "x"})
+    assert shop.load(shop.register(Plan, where={"code": None}), "name\na\n") == {}
+    assert shop.sql("SELECT name, code FROM plans") == [("a", None)]
+
+
 def test_what_needs_sqlalchemy_itself_is_refused(shop, engine):
     with pytest.raises(ConfigError, match="version counter"):
         shop.register(Versioned)
