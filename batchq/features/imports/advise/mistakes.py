@@ -12,7 +12,7 @@ from batchq.core.handlers.mistakes import Mistake
 from batchq.core.handlers.registry import HandlerSpec, Registry
 from batchq.core.values.arguments import ArgumentTypes
 from batchq.errors import ConfigError
-from batchq.features.imports.convert.annotations import allowed_classes, converts_positions
+from batchq.features.imports.convert.annotations import allowed_classes, annotation_or_any, converts_positions
 from batchq.features.imports.convert.build import Build
 from batchq.features.imports.open.opener import Input
 from batchq.features.imports.readers.rows import listed
@@ -80,16 +80,13 @@ def _check_task_types(input_: Input, build: Build) -> None:
         raise ConfigError(
             f"{input_.source.shown}: nothing was enqueued. {handler.name} would receive {_argument_names(left)} as "
             "text instead of the annotated type, because the arguments of a Django or Celery task are not converted. "
-            "List the columns' types in --types (types= in Python), as in qty:int,price:float?. If text is intended, "
-            "annotate str."
+            "List the columns' types in --types (types= in Python), as in qty:int,price:float?. If the task copes with "
+            "text, add str to the annotation, as in int | str."
         )
 
 
 def _needs_listed_type(types: ArgumentTypes, key: int | str) -> bool:
-    try:
-        annotation = types.annotation_at(key)
-    except Exception:  # noqa: BLE001 - an annotation can be any expression
-        return False
+    annotation = annotation_or_any(types, key)
     return not _allows_str(annotation) and not allowed_classes(annotation).isdisjoint((int, float, bool, list, dict))
 
 

@@ -106,7 +106,7 @@ def _columns(handler: HandlerSpec, input_: Input, record: ImportRecord) -> list[
     for position, (name, parameter) in enumerate(passed.items()):
         key = position if record.positional else parameter
         kind, cells = Kind.parse(record.types.get(name, "str")), [row.get(name) for row in named]
-        columns.append(_Column(name, key, kind, annotation_or_any(handler, key), cells))
+        columns.append(_Column(name, key, kind, annotation_or_any(handler.types, key), cells))
     return columns
 
 

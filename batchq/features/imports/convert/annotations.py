@@ -8,6 +8,7 @@ from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_
 
 from batchq.core.handlers.registry import HandlerSpec
 from batchq.core.values.annotations import is_structure, members_of, targets_of
+from batchq.core.values.arguments import ArgumentTypes
 from batchq.core.values.arity import is_decorated, signature_of
 from batchq.core.values.cells import NUMBER_KINDS
 from batchq.errors import ConfigError
@@ -97,9 +98,9 @@ def converted_types(handler: HandlerSpec, keys: Sequence[int | str], conversion:
     return types
 
 
-def annotation_or_any(handler: HandlerSpec, key: int | str) -> Any:
+def annotation_or_any(types: ArgumentTypes, key: int | str) -> Any:
     try:
-        return handler.types.annotation_at(key)
+        return types.annotation_at(key)
     except Exception:  # noqa: BLE001 - an annotation can be any expression
         return Any
 
