@@ -37,12 +37,8 @@ def deliveries_under(
     for handler in delivery_handlers(registry, circuit):
         # A search rules out most jobs without decoding them.
         wanted = replace(selection, job=handler, search=registry.deliveries[handler].text_under(circuit))
-        jobs = decoded(Scan(store, [queue], [state], wanted))
+        jobs = Scan(store, [queue], [state], wanted).decoded()
         yield from (job for job in jobs if circuit in circuits_of(registry, job.job, job.args, job.kwargs))
-
-
-def decoded(scan: Scan) -> Iterator[Job]:
-    return (match.job for match in scan.matches(decode=True) if match.job is not None)
 
 
 def circuits_of(registry: Registry, handler: str, args: Sequence[Any], kwargs: dict[str, Any]) -> set[str]:

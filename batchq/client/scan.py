@@ -91,6 +91,10 @@ class Scan:
             visits = Visits(self.store, queue, state)
             yield from self.matches_in(queue, state, visits, decode=decode, page_size=page_size)
 
+    def decoded(self) -> Iterator[Job]:
+        """Yield the job of every match that can be decoded."""
+        return (match.job for match in self.matches(decode=True) if match.job is not None)
+
     def matches_in(
         self, queue: str, state: State, visits: Visits, *, decode: bool, page_size: int = MAX_JOBS
     ) -> Iterator[Match]:

@@ -7,7 +7,7 @@ from datetime import datetime
 from itertools import chain
 
 from batchq.client import changes
-from batchq.client.resending import decoded, deliveries_under
+from batchq.client.resending import deliveries_under
 from batchq.client.scan import Scan
 from batchq.core.formats.states import COUNTED, State
 from batchq.core.handlers.options import fire_ms_of
@@ -107,14 +107,14 @@ def _ids_for(store: Store, queue: str, state: State, addresses: Sequence[str]) -
 def _find(store: Store, queue: str, state: State, wanted: Selection) -> Iterator[Job]:
     if not is_address(wanted.endpoint):
         # A search rules out most jobs without decoding them.
-        return decoded(Scan(store, [queue], [state], replace(wanted, search=wanted.endpoint)))
+        return Scan(store, [queue], [state], replace(wanted, search=wanted.endpoint)).decoded()
     return _matches(store, queue, [state], wanted, _ids_for(store, queue, state, [str(wanted.endpoint)]))
 
 
 def _find_event(store: Store, queue: str, wanted: Selection, event_id: str) -> Iterator[Job]:
     if is_address(wanted.endpoint):
         return _matches(store, queue, COUNTED, wanted, [delivery_id(event_id, str(wanted.endpoint))])
-    jobs = decoded(Scan(store, [queue], COUNTED, replace(wanted, search=event_id)))
+    jobs = Scan(store, [queue], COUNTED, replace(wanted, search=event_id)).decoded()
     return (job for job in jobs if event_id in (job.id, str(job.kwargs.get("event_id", ""))))
 
 

@@ -186,8 +186,7 @@ class EarlierJobs:
         return running
 
     def _jobs(self, queue: str, batch_id: str, state: State) -> Iterator[Job]:
-        matches = Scan(self.store, [queue], [state], Selection(batch=batch_id)).matches(decode=True)
-        return (match.job for match in matches if match.job)
+        return Scan(self.store, [queue], [state], Selection(batch=batch_id)).decoded()
 
     def _note(self, job: Job, batch_id: str) -> None:
         """Mark the records of a job that will never run."""

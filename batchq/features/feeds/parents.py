@@ -86,8 +86,8 @@ def _requeue_dead_removals(store: Store, parent: FeedRecord, progress: Progress,
     found = progress.last_import(parent)
     if found is None or not found.dead or progress.is_reading(parent):
         return
-    dead = Scan(store, [found.queue], [State.DEAD], Selection(batch=found.id)).matches(decode=True)
-    ids = [match.job.id for match in dead if match.job and match.job.job == on_removed]
+    dead = Scan(store, [found.queue], [State.DEAD], Selection(batch=found.id)).decoded()
+    ids = [job.id for job in dead if job.job == on_removed]
     for part in batched(ids, MAX_JOBS, strict=False):
         store.requeue(found.queue, part)
 

@@ -47,6 +47,5 @@ class SkippedDeadRows:
 def _dead_arguments(store: Store, imports: Sequence[ImportStats]) -> Iterator[list[Any]]:
     """Yield the arguments of each dead job's rows."""
     for batch in chain.from_iterable(one.batches for one in imports):
-        for match in Scan(store, [batch.queue], [State.DEAD], Selection(batch=batch.id)).matches(decode=True):
-            if match.job is not None:
-                yield [row.kwargs or row.args for row in unpacked(match.job)]
+        for job in Scan(store, [batch.queue], [State.DEAD], Selection(batch=batch.id)).decoded():
+            yield [row.kwargs or row.args for row in unpacked(job)]
