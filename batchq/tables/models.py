@@ -17,6 +17,8 @@ _IS_CUSTOM = "has a class that only the application's own code can write"
 _OPTIONS_AND_FORMS = frozenset(
     {"check", "deconstruct", "default_error_messages", "default_validators", "description", "formfield", "validate"}
 )
+#: These methods of django-countries and django-model-utils leave a new record its default.
+_KEEPS_DEFAULT = frozenset({"CountryField.pre_save", "MonitorField.pre_save"})
 _IDENTIFIER = r'"(?:[^"\0]|"")+"|[^\W\d][\w$]*'
 #: A password with one of these mistakes would be quoted in the driver's error.
 _UNESCAPED_PASSWORD = re.compile(r"%(?![0-9a-fA-F]{2})|@.*@|://[^@]*:[^@?]*/[^?]*@")
@@ -209,7 +211,7 @@ def _add_django_field(model: Model, one: Any) -> None:
     model.attributes |= {one.name: column, one.attname: column}
     if _is_custom_field(one):
         model.withheld[column] = _IS_CUSTOM
-    if one.choices and one.get_internal_type().endswith(("CharField", "SlugField", "TextField", "IntegerField")):
+    elif one.choices and one.get_internal_type().endswith(("CharField", "SlugField", "TextField", "IntegerField")):
         blank = [""] if one.blank else []
         model.choices[column] = frozenset([*blank, *(str(value) for value, _ in one.flatchoices)])
     _add_django_default(model, one)
@@ -229,7 +231,7 @@ def _add_django_default(model: Model, one: Any) -> None:
     elif any(kind.__name__ == "AutoLastModifiedField" for kind in type(one).__mro__):
         # This is django-model-utils' `auto_now`. Its `get_default` always returns the time of the first call.
         model.on_insert[column] = model.on_update[column] = Default(now)
-    elif "pre_save" in _added_names(one):
+    elif "pre_save" in _added_names(one) and one.pre_save.__qualname__ not in _KEEPS_DEFAULT:
         model.no_new_records = (
             f"no record has this key, and only Django can add one, because the field {one.name} computes its value "
             "in pre_save. Write a batch handler, or register the table by its name and give that column values"

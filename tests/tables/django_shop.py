@@ -105,6 +105,36 @@ class Article(models.Model):
         app_label = "shop"
 
 
+class CountryField(models.CharField):
+    """Like that of django-countries, its `pre_save` only converts the value."""
+
+    def pre_save(self, model_instance, add):
+        return self.get_prep_value(super().pre_save(model_instance, add))
+
+
+class Countries(CountryField):
+    """Like a CountryField with `multiple=True`."""
+
+    flatchoices = None
+
+
+class MonitorField(models.DateTimeField):
+    """Like that of django-model-utils, its `pre_save` leaves a new record the default."""
+
+    def pre_save(self, model_instance, add):
+        return super().pre_save(model_instance, add) if add else timezone.now()
+
+
+class Supplier(models.Model):
+    number = models.IntegerField(unique=True)
+    country = CountryField(default="NZ")
+    markets = Countries(choices=[("NZ", "New Zealand")], blank=True)
+    moved = MonitorField(default=NOON)
+
+    class Meta:
+        app_label = "shop"
+
+
 class Category(models.Model):
     class Meta:
         app_label = "shop"
@@ -195,6 +225,10 @@ class Loading(TestCase):
         assert len(load(Article, "number,title\n3,Rye\n4,Oat\n", "number")) == 2
         assert list(Article.objects.values_list("title", "slug")) == [("Green tea", "tea")]
 
+    def test_a_pre_save_that_keeps_the_default_allows_new_records(self):
+        assert load(Supplier, "number\n1\n", "number") == []
+        assert list(Supplier.objects.values_list("country", "markets", "moved")) == [("NZ", "", NOON)]
+
     def test_no_file_sets_a_password_or_an_id(self):
         User.objects.create(username="admin")
         for table in (User, "auth_user"):
@@ -221,4 +255,5 @@ if __name__ == "__main__":
         editor.create_model(Product)
         editor.create_model(Label)
         editor.create_model(Article)
+        editor.create_model(Supplier)
     unittest.main()
