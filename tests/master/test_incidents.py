@@ -3,6 +3,7 @@
 The incident lasts until the healthy jobs have run. Its backlog outlasts it, so a starved queue never gets its turn.
 """
 
+import re
 from itertools import product
 
 import pytest
@@ -92,7 +93,12 @@ class Drill:
         rig.until(lambda: self.is_whole() and self.has_booted(), "every worker has run its start hook")
         rig.release("sick")
         rig.enqueue_many("deliver", [()] * BACKLOG, "deliveries")
-        self.until(lambda: len({one.pid for one in rig.ledger.starts()}) >= WORKERS, "the workers are hit")
+        self.until(lambda: len(self.hit_workers()) >= WORKERS, "the workers are hit")
+
+    def hit_workers(self):
+        # Without preload, the master does not postpone a timeout, which can then come before the job's first note.
+        timed_out = {int(re.search(r"worker=\S+\.(\d+)\.", line)[1]) for line in self.pool.lines("timed_out")}
+        return timed_out | {one.pid for one in self.rig.ledger.starts()}
 
     def is_whole(self):
         return sum((self.rig.folder / f"up-{pid}").exists() for pid in self.pool.workers()) >= WORKERS

@@ -13,7 +13,7 @@ from batchq.core.formats.record import tagged_entry
 from batchq.core.handlers.mistakes import Mistake
 from batchq.core.handlers.registry import HandlerSpec, Registry
 from batchq.core.util import hints
-from batchq.core.values.annotations import JSON_CLASSES, is_structure, may_fit, members_of
+from batchq.core.values.annotations import JSON_CLASSES, ignoring_failure, is_structure, may_fit, members_of
 
 #: The most parameters that one message describes.
 _MAX_NAMED = 10
@@ -59,14 +59,13 @@ class TypeCheck:
         if spec.validate or (registry.may_change_arguments and not sees_call):
             return
         for position, parameter in enumerate(spec.types.own_parameters()):
-            try:
+            # An annotation that fails is not checked.
+            with ignoring_failure():
                 rule = _rule_of(spec.types.annotation(parameter.name))
-            except Exception:  # noqa: BLE001 - an annotation can be any expression, and is then not checked
-                continue
-            if parameter.kind in _KEYWORD:
-                self._rules[parameter.name] = parameter.name, rule
-            if parameter.kind in (*_POSITIONAL, parameter.VAR_POSITIONAL):
-                self._rules[position] = parameter.name, rule
+                if parameter.kind in _KEYWORD:
+                    self._rules[parameter.name] = parameter.name, rule
+                if parameter.kind in (*_POSITIONAL, parameter.VAR_POSITIONAL):
+                    self._rules[position] = parameter.name, rule
 
     def suspects(self) -> dict[int | str, Collection[type]]:
         """By position and by keyword, return the types of the values in which `find` may find a mismatch."""

@@ -1,12 +1,15 @@
 """Tells which kinds of types an annotation names, without loading msgspec or pydantic."""
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from enum import Enum
 from types import UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints, is_typeddict
+
+from batchq.errors import JobCancelled, JobTimeout
 
 JSON_CLASSES = (str, int, float, bool, list, dict)
 #: The subclasses that an annotation can restore.
@@ -18,6 +21,17 @@ _FIELD_LISTS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", 
 _MAX_DEPTH = 6
 
 AnnotationTest = Callable[[Any], bool]
+
+
+@contextmanager
+def ignoring_failure() -> Iterator[None]:
+    """Suppress an annotation's error. A worker reads annotations during a job, whose interrupts must still arrive."""
+    try:
+        yield
+    except JobTimeout, JobCancelled:
+        raise
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
+        return
 
 
 def targets_of(annotation: Any) -> list[Any]:

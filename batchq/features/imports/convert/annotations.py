@@ -7,7 +7,7 @@ from types import NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 from batchq.core.handlers.registry import HandlerSpec
-from batchq.core.values.annotations import is_structure, members_of, targets_of
+from batchq.core.values.annotations import ignoring_failure, is_structure, members_of, targets_of
 from batchq.core.values.arguments import ArgumentTypes
 from batchq.core.values.arity import is_decorated, signature_of
 from batchq.core.values.cells import NUMBER_KINDS
@@ -99,10 +99,9 @@ def converted_types(handler: HandlerSpec, keys: Sequence[int | str], conversion:
 
 
 def annotation_or_any(types: ArgumentTypes, key: int | str) -> Any:
-    try:
+    with ignoring_failure():
         return types.annotation_at(key)
-    except Exception:  # noqa: BLE001 - an annotation can be any expression
-        return Any
+    return Any
 
 
 def has_text_validator(hint: Any, depth: int = 0) -> bool:
