@@ -1,5 +1,6 @@
 """A step that has run is always saved, whatever it returns."""
 
+import gc
 import logging
 import uuid
 from collections.abc import Mapping
@@ -29,6 +30,8 @@ class Point(NamedTuple):
 
 
 def cycle():
+    # Saving this reaches the recursion limit, where the finalizers of earlier tests' garbage would fail.
+    gc.collect()
     items = []
     items.append(items)
     return items
