@@ -13,13 +13,20 @@ JOINS = [asyncio.gather, gather, nested_gather, group, group_whose_body_waits, o
 SEEDS = [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 300))]
 
 
+async def without_thread(function, *args):
+    await asyncio.sleep(0)
+    return function(*args)
+
+
 @pytest.mark.gate
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_charge_is_refunded_once_and_after_those_of_its_subtasks(app, harness, note, calls, monkeypatch, seed):
     monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0)
     monkeypatch.setattr("batchq.features.steps.concurrent.POLL_S", 0)
-    # If this timer fires, a replay can start queued tasks in another order. The reference documents that limit.
+    # If this timer fires, or the threads that save steps overtake each other, a replay can start queued tasks in
+    # another order. The reference documents that limit.
     monkeypatch.setattr("batchq.features.steps.unstarted.CHECK_S", None)
+    monkeypatch.setattr("asyncio.to_thread", without_thread)
     joins = {}
 
     async def book(name, semaphore):
