@@ -24,7 +24,7 @@ def test_each_charge_is_refunded_once_and_after_those_of_its_subtasks(app, harne
     monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0)
     monkeypatch.setattr("batchq.features.steps.concurrent.POLL_S", 0)
     # If this timer fires, or the threads that save steps overtake each other, a replay can start queued tasks in
-    # another order. The reference documents that limit.
+    # another order, which parks the job. docs/steps.md states that limit.
     monkeypatch.setattr("batchq.features.steps.unstarted.CHECK_S", None)
     monkeypatch.setattr("asyncio.to_thread", without_thread)
     joins = {}
