@@ -6,6 +6,7 @@ import pytest
 
 from tests.cli.apps import SHOP_APP
 from tests.support.commands import Run
+from tests.support.startup import python_path
 
 
 @pytest.fixture
@@ -213,11 +214,11 @@ def test_doctor_prints_the_warnings_of_check(run: Run, here: Path) -> None:
     assert "annotation" not in run("doctor", "right:app").out
 
 
-def test_src_layout_is_reported_once_with_a_remedy(run: Run, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_src_layout_is_reported_once_with_a_remedy(run: Run, here: Path) -> None:
     (here / "src").mkdir()
     (here / "src/stock.py").write_text("import batchq\napp = batchq.App()\n@app.job\ndef load(count: int): ...\n")
     (here / "rows.csv").write_text("count\n1\n")
     command, env = ("import", "rows.csv", "--job", "load", "--types", "handler"), {"BATCHQ_APP": "stock:app"}
     assert run(*command, env=env).ended(2).err.count("PYTHONPATH=src") == 1
-    monkeypatch.syspath_prepend(here / "src")
+    env["PYTHONPATH"] = python_path("src")
     assert "1 jobs enqueued" in run(*command, env=env).ended(0).out
