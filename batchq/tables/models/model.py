@@ -1,0 +1,72 @@
+"""What the catalog cannot say about a table: where it is, its handler's options, and what only its model knows."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cache
+from inspect import getattr_static
+from typing import Any, NamedTuple
+
+from batchq.errors import ConfigError
+
+type Convert = Callable[[Any], Any]
+
+IS_PASSWORD = "holds the hashes of Django's passwords"
+NEEDS_RECORD = "is written by code that needs an instance of the model"
+IN_SQL = "has a type that converts its values in SQL"
+
+
+class Default(NamedTuple):
+    """An SQL expression, or a function that is called for each row, and returns a value for psycopg."""
+
+    source: str | Callable[[], object]
+    is_blank: bool = False
+    is_constant: bool = False
+
+
+@dataclass
+class Model:
+    """All its names are those of columns."""
+
+    name: str
+    #: The table's name as SQL.
+    sql: str
+    url: str = field(default="", repr=False)
+    key: list[str] = field(default_factory=list)
+    where: dict[str, object] | None = None
+    #: Returns the application's own psycopg connection, if that is to be used.
+    connect: Callable[[], Any] | None = None
+    #: The zone of times without an offset. The default is the database's.
+    timezone: str = ""
+    #: The column of each attribute.
+    attributes: dict[str, str] = field(default_factory=dict)
+    #: The values for a new and for a changed record, unless the row has that column.
+    on_insert: dict[str, Default] = field(default_factory=dict)
+    on_update: dict[str, Default] = field(default_factory=dict)
+    #: The columns that no row may set, each with the reason.
+    withheld: dict[str, str] = field(default_factory=dict)
+    #: The columns that the model fills from a sequence of its own.
+    numbered: set[str] = field(default_factory=set)
+    #: Each converts one of the application's values for psycopg. None of them needs an instance of the model.
+    writers: dict[str, Convert] = field(default_factory=dict)
+    #: Those of them that may change a cell, and the choices that only a worker can list.
+    converters: dict[str, Convert] = field(default_factory=dict)
+    late_choices: dict[str, Callable[[], list[Any] | None]] = field(default_factory=dict)
+    #: A new record needs these columns from its row, because only an instance could fill them in.
+    computed: set[str] = field(default_factory=set)
+    #: The only values that the application can read, as text.
+    choices: dict[str, frozenset[str]] = field(default_factory=dict)
+
+
+def has_property(table: Any, attribute: str, column: str) -> bool:
+    """A property such as `password` can hide the attribute `_password`."""
+    return any(hasattr(getattr_static(table, name, None), "fset") for name in (column, attribute.lstrip("_")))
+
+
+def unsupported(name: str, what: str) -> ConfigError:
+    return ConfigError(f"tables.register: {name} has {what}. Write a batch handler for it.")
+
+
+def python_default(write: Convert, get: Callable[[], object], declared: object) -> Default:
+    if callable(declared):
+        return Default(lambda: write(get()))
+    return Default(cache(lambda: write(get())), is_blank=isinstance(declared, str) and not declared, is_constant=True)
