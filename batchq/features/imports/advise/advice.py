@@ -33,6 +33,8 @@ from batchq.features.imports.stored.state import ImportState, LockedState, store
 _MAX_COMPARED = 5
 #: The most rules that are suggested for the rejected rows of one file.
 _MAX_RULES = 10
+#: Fewer unreadable cells are mistakes to correct, unless they are a tenth of their column.
+_MIN_OTHER_SPELLINGS = 10
 #: Not the page's path, which a script that searches the output for an import's id would take for one.
 _PARSING_RECIPE = """"Other spellings" on the manual's page about file formats"""
 
@@ -99,7 +101,7 @@ class Advice:
             f"out such rows with {' '.join(options[:_MAX_RULES])}"
         )
 
-    def explain_bad_cells(self, input_: Input, footers: Sequence[Footer]) -> None:
+    def explain_bad_cells(self, input_: Input, footers: Sequence[Footer], rows: int) -> None:
         """Say for each column how to accept its rejected cells, apart from those of labelled totals and notes."""
         converters = input_.opened.converters
         if converters is None:
@@ -110,7 +112,9 @@ class Advice:
                 f"them out with --exclude-rows {shlex.quote(converters.empty_in + '=')}"
             )
         in_footers = Counter(_bad_cells_of(input_, footers))
-        for column, is_missing in converters.bad_cells - in_footers:
+        for (column, is_missing), count in (converters.bad_cells - in_footers).items():
+            if not is_missing and count < min(_MIN_OTHER_SPELLINGS, rows / 10):
+                continue
             if input_.layout is not None:
                 what = "missing values" if is_missing else "other spellings"
                 remedy = "choose a key that every row has" if is_missing else "give the table's column the type text"

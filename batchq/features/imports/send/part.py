@@ -14,6 +14,7 @@ from batchq.errors import ConfigError, Snooze, StoreError
 from batchq.features.imports.convert.build import Build
 from batchq.features.imports.corrections.digests import CORRECTED, ENQUEUED, REJECTED, DigestWriter, digest_of
 from batchq.features.imports.corrections.original import Outcomes
+from batchq.features.imports.corrections.spellings import save_spellings
 from batchq.features.imports.listener import MAX_REPORTED, ImportListener
 from batchq.features.imports.open.opener import Input
 from batchq.features.imports.readers.rows import REASON_MAX, Row, Unreadable, UnreadableRow
@@ -186,6 +187,7 @@ class InputRun:
             # Until a row is sent, the state file describes the previous import, which keeps its digests.
             if self.locked.state.sent:
                 self.digests.mark_dropped()
+                save_spellings(self.locked.digests_path, self.input.sample.rows, self.input.column_map)
                 self.digests.commit()
         return "done", ""
 

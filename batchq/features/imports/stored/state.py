@@ -21,7 +21,7 @@ from batchq.core.util.clock import SYSTEM
 from batchq.core.util.files import write_durably
 from batchq.core.util.json import orjson
 from batchq.errors import ConfigError, StoreError
-from batchq.features.imports.corrections.digests import Digests
+from batchq.features.imports.corrections.digests import SPELLINGS_SUFFIX, Digests
 from batchq.features.imports.readers.rules import ReadingRules
 from batchq.features.imports.stored.directory import MAX_UNUSED_S, Directory, hash_of
 from batchq.features.imports.stored.owner import Owner
@@ -39,7 +39,9 @@ PUBLISH_MS = 60_000
 #: For these fields, the store's entry counts, because another host may have changed them.
 _NEWEST_IN_STORE = ("parameters", "corrected_content", "is_shared")
 #: The files that batchq writes in the state folder, which may also hold the user's own.
-_OWN_FILE = re.compile(r"[0-9a-f]{32}\.(recent|json(\.rows)?(\.lock|\.new|\.tmp|\.dropped)?)|[0-9a-f]{64}\.table")
+_OWN_FILE = re.compile(
+    r"[0-9a-f]{32}\.(recent|json(\.rows)?(\.lock|\.new|\.tmp|\.dropped|\.spellings)?)|[0-9a-f]{64}\.table"
+)
 
 
 class ImportBusy(ConfigError):
@@ -266,7 +268,7 @@ class StateFile:
     def _mark_as_used(self) -> None:
         """Keep an import's files even if it is refused. Without them, its rows would run again."""
         now = SYSTEM.now_us() / 1e6
-        for path in self._path, self.digests_path:
+        for path in self._path, self.digests_path, self.digests_path + SPELLINGS_SUFFIX:
             with suppress(OSError):
                 os.utime(path, (now, now))
 

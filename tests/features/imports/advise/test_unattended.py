@@ -57,6 +57,19 @@ def test_unreadable_cells_are_explained_once_for_each_column(spool):
     assert advice == [f"to accept other spellings in column {column}, {remedy}" for column in ("qty", "day")]
 
 
+@pytest.mark.parametrize(("invalid", "is_advised"), [(1, False), (9, False), (10, True)])
+def test_few_invalid_cells_among_many_need_no_other_handler(spool, invalid, is_advised):
+    name = spool.write("in.csv", "day\n" + "2026-02-28\n" * 300 + "2026-02-31\n" * invalid)
+    done = spool.run("import", name, "--job", "load", "--types", "day:day").ended(1, "--failed failed.xlsx")
+    assert ("to accept other spellings" in done.err) == is_advised
+
+
+@pytest.mark.parametrize("flags", [(), ("--failed", "failed.xlsx")])
+def test_import_names_one_file_of_failed_rows(spool, flags):
+    done = spool.run("import", spool.write("in.csv", "qty\n1\nmany\n"), *FLAGS, *flags).ended(1, "failed.xlsx")
+    assert "rejects.ndjson" not in done.err
+
+
 def test_remedy_is_logged_for_the_developer_and_kept_from_the_customer(shop, caplog):
     with caplog.at_level(logging.WARNING):
         summary = shop.deploy("n: int, day: date").send("n,day\n1,2019.04.19.\n2,2026-01-01\n")

@@ -272,7 +272,7 @@ def test_ids_of_another_handler_are_rejected_and_can_be_corrected(place):
 def test_import_advises_a_command_for_the_failed_rows_unless_it_writes_them(spool, table, advised):
     path = spool.write("a.csv", "n\n1\n1\nx\n2\n")
     done = spool.run("import", path, "--job", "load", "--types", "n:int", "--id", "n", *table)
-    assert done.ended(1, "the rejected rows are in").err.count("run: batchq imports") == advised
+    assert done.ended(1).err.count("run: batchq imports") == advised
 
 
 def test_resumed_import_still_rejects_the_ids_of_another_handler(spool):

@@ -1,0 +1,73 @@
+"""Recognizes the first rows of an import after a spreadsheet has saved them in another spelling.
+
+A file beside the digests has an `_ENTRY` for each of them. An entry depends only on its row, so the file is never
+out of date. Its checksums can refuse an import, but never cause a row to be skipped.
+"""
+
+import os
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+from zlib import crc32
+
+from batchq.features.imports.corrections.difference import Difference
+from batchq.features.imports.corrections.digests import SPELLINGS_SUFFIX, digest_of, writing
+from batchq.features.imports.corrections.spreadsheet import as_rounded, without_spelling
+from batchq.features.imports.readers.rows import Row, UnreadableRow
+from batchq.host import native
+
+#: A row's digest, its checksum, and its checksum once a spreadsheet has rounded its long numbers.
+_ENTRY = struct.Struct("<11sII")
+
+
+def save_spellings(digests_path: str, rows: Sequence[Row | UnreadableRow], arguments_of: Callable[[Any], Any]) -> None:
+    """Write the checksums of an import's first rows. Raises ConfigError."""
+    entries = []
+    for row in rows:
+        if type(row) is Row:
+            cells = _cells_without_spelling(row)
+            rounded = list(map(as_rounded, cells))
+            entries.append(_ENTRY.pack(digest_of(row, arguments_of), _checksum(cells), _checksum(rounded)))
+    path = digests_path + SPELLINGS_SUFFIX
+    with writing(path), open(native.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), "wb") as file:
+        file.writelines(entries)
+
+
+def is_respelled(digests_path: str, difference: Difference, rows: Callable[[], Iterable[Row | UnreadableRow]]) -> bool:
+    """Whether the new file lacks some of the first rows that never failed, and has each in another spelling."""
+    known = _read_spellings(digests_path)
+    missing = [known[digest] for digest in difference.first_missing if digest in known]
+    if not missing:
+        return False
+    wanted = {checksum for checksums in missing for checksum in checksums}
+    found = set()
+    for position, row in enumerate(rows()):
+        # The rest of a long file is read only if it may be a sorted copy.
+        if position > difference.FIRST_ROWS and not found:
+            return False
+        if type(row) is Row and difference.origin(position) is None:
+            checksum = _checksum(_cells_without_spelling(row))
+            if checksum in wanted:
+                found.add(checksum)
+    return all(found.intersection(checksums) for checksums in missing)
+
+
+def _read_spellings(digests_path: str) -> dict[bytes, list[int]]:
+    """Return the checksums by digest. An import by 0.22.0 has none."""
+    with suppress(OSError, struct.error), open(digests_path + SPELLINGS_SUFFIX, "rb") as file:
+        return {digest: checksums for digest, *checksums in _ENTRY.iter_unpack(file.read())}
+    return {}
+
+
+def _cells_without_spelling(row: Row) -> list[object]:
+    cells = row.value
+    if isinstance(cells, dict):
+        cells = cells.values()
+    elif not isinstance(cells, list):
+        cells = [cells]
+    return [without_spelling(str(cell)) for cell in cells]
+
+
+def _checksum(cells: list[object]) -> int:
+    return crc32(ascii(cells).encode())
