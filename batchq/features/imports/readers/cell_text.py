@@ -1,7 +1,6 @@
 """The text of a workbook's cell, given its value and its number format. This is the same for xlsx and xls."""
 
 import re
-from contextlib import suppress
 from datetime import datetime, time, timedelta
 from functools import lru_cache
 from typing import Any
@@ -26,21 +25,33 @@ class Duration(str):
         return f"{'-' if value.days < 0 else ''}{hours}{str(rest)[1:]}"
 
 
-@lru_cache(maxsize=4096, typed=True)
 def formatted_text(number: float, code: str, epoch: datetime, *, as_shown: bool = True) -> str:
-    """Return the text of a stored number, which its format can make a date. Dates are slow, and often repeated."""
+    """Return the text of a stored number, which its format can make a date."""
     if type(number) is int and code == "General":
         return str(number)
     if _date_kind(code):
-        with suppress(OverflowError, ValueError):
-            return time_text(from_excel(number, epoch, timedelta=_is_duration(code)), code)
+        if (text := _date_text(number, code, epoch)) is not None:
+            return text
         if not as_shown:
             return "#VALUE!"
     if not as_shown:
         return number_text(number, "" if code.strip("0") else code)
-    # A spreadsheet shows 15 digits. The rest are rounding errors.
-    number = number if number % 1 == 0 else float(f"{number:.15g}")
+    if number % 1:
+        # A spreadsheet shows 15 digits. The rest are rounding errors.
+        text = f"{number:.15g}"
+        if "." in text and "e" not in text:
+            return StoredNumber(text)
+        number = float(text)
     return number_text(number, _digit_mask(code, number) if "00" in code else "")
+
+
+@lru_cache(maxsize=4096, typed=True)
+def _date_text(number: float, code: str, epoch: datetime) -> str | None:
+    """Return None if the number is out of range. Dates are slow, and often repeated."""
+    try:
+        return time_text(from_excel(number, epoch, timedelta=_is_duration(code)), code)
+    except OverflowError, ValueError:
+        return None
 
 
 def unescaped(text: str) -> str:
@@ -57,11 +68,12 @@ def _date_kind(code: str) -> str | None:
 def time_text(value: Any, code: str) -> str:
     if isinstance(value, timedelta):
         return Duration(number_text(value.total_seconds(), ""))
-    if isinstance(value, datetime) and value.time() == time() and _date_kind(code) == "date":
+    if isinstance(value, datetime) and _date_kind(code) == "date" and value.time() == time():
         value = value.date()
     return str(value.isoformat())
 
 
+@lru_cache(maxsize=4096)
 def _digit_mask(code: str, number: float) -> str:
     """Return the section of a format that applies if it is like 00000 or 000-0000, as for a postal code."""
     mask = re.sub(r'\[[^]]*\]|[\\"]', "", _section_for(code, number))

@@ -16,7 +16,7 @@ from arro3.io import write_parquet
 
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import InputRefused
+from batchq.features.imports.readers.rows import InputRefused, Unreadable
 from batchq.features.imports.readers.rules import ReadingRules
 from batchq.features.imports.readers.source import open_source
 from tests.support.imports import INPUTS, interrupt, on, split
@@ -280,6 +280,38 @@ def test_oversized_damaged_or_unsupported_archives_are_refused(read, monkeypatch
     for message, data in refusals.items():
         with pytest.raises(InputRefused, match=message):
             read("f", data)
+
+
+def test_deeply_nested_sheet_is_refused(read):
+    with pytest.raises(InputRefused, match="50 levels deep"):
+        read("f", edited(xlsx(One=[["a"], [1]]), SHEET, b"<sheetData>", b"<a>" * 10_000 + b"<sheetData>"))
+
+
+def test_rows_before_a_sheets_damage_are_read(tmp_path, monkeypatch):
+    monkeypatch.setattr("batchq.features.imports.readers.xlsx_rows.SAMPLE", 20)
+    book = xlsx(One=[["n"], *([number] for number in range(1000))])
+    (tmp_path / "f").write_bytes(edited(book, SHEET, b"<v>900</v>", b"<v>900</x>"))
+    values = []
+    with closing(open_source(str(tmp_path / "f"))) as source, pytest.raises(Unreadable, match="mismatched tag"):
+        values.extend(row.value["n"] for row in open_rows(source, ReaderOptions()).rows)
+    assert values == [str(number) for number in range(900)]
+
+
+def test_shared_strings_that_have_left_memory_are_read_again(read, monkeypatch):
+    monkeypatch.setattr("batchq.features.imports.readers.workbook._MAX_KEPT", 1000)
+    names = [f"Zoë_x000D_\x01{number % 40}" for number in range(100)]
+    assert read.values("f", xlsx(One=[["name"], *zip(names)])) == [{"name": name} for name in names]
+
+
+def test_numbers_of_a_sheet_have_at_most_15_digits(read):
+    texts = {
+        0.1 + 0.2: "0.3",
+        1 / 3: "0.333333333333333",
+        1.5e-5: "1.5e-05",
+        2.999999999999999: "3",
+        -0.0001: "-0.0001",
+    }
+    assert read.values("f", xlsx(One=[["n"], *zip(texts)])) == [{"n": text} for text in texts.values()]
 
 
 def test_parquet_rows_are_read_although_the_footer_says_there_are_none(read):
