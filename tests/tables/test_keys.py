@@ -1,0 +1,47 @@
+"""The unique index by which a row finds its record, and the headers that could lead it to another."""
+
+import pytest
+
+from batchq.errors import ConfigError
+
+SOFT = """
+    CREATE TABLE t (id serial PRIMARY KEY, sku text, price int, deleted_at date);
+    CREATE UNIQUE INDEX live ON t (sku) WHERE deleted_at IS NULL;
+    INSERT INTO t (sku, price, deleted_at) VALUES ('tea', 1, '2026-01-01'), ('tea', 2, NULL), ('jam', 3, '2026-01-01')
+"""
+
+
+def test_partial_index_is_a_key_if_where_fulfills_its_condition(shop):
+    shop.sql(SOFT)
+    assert shop.load(shop.register("t", key="sku", where={"deleted_at": None}), "sku,price\ntea,7\njam,8\n") == {}
+    assert shop.sql("SELECT price, deleted_at IS NULL FROM t ORDER BY id") == [(1, 0), (7, 1), (3, 0), (8, 1)]
+
+
+@pytest.mark.parametrize("where", [None, {"deleted_at": "2026-01-01"}, {"price": 1}])
+def test_other_partial_index_is_refused_with_its_condition(shop, where):
+    shop.sql(SOFT)
+    with pytest.raises(ConfigError, match=r"index live is a key only if .* \(deleted_at IS NULL\)"):
+        shop.send(shop.register("t", key="sku", where=where), "sku\ntea\n")
+
+
+@pytest.mark.parametrize(
+    ("schema", "key", "cause"),
+    [
+        ("CREATE TABLE t (k text)", "", "no primary key.* Create a unique index"),
+        ("CREATE TABLE t (k text, a int, b int, UNIQUE (a, b))", "k", r'key= \(k\)\. Pass key="a,b"'),
+        ("CREATE TABLE t (k text); CREATE UNIQUE INDEX i ON t (lower(k))", "k", "index i has an expression"),
+        ("CREATE TABLE u (k text PRIMARY KEY); CREATE VIEW t AS TABLE u", "k", "is a view.* the table behind it"),
+        ("CREATE TABLE t (k text, g text GENERATED ALWAYS AS (k) STORED PRIMARY KEY)", "", "generated column g"),
+    ],
+)
+def test_refusal_of_a_key_names_its_cause(shop, schema, key, cause):
+    shop.sql(schema)
+    with pytest.raises(ConfigError, match=cause):
+        shop.send(shop.register("t", key=key or ()), "k\n1\n")
+
+
+def test_part_of_a_key_can_be_empty_text(shop):
+    shop.sql("CREATE TABLE t (sku text, size text NOT NULL, count int, PRIMARY KEY (sku, size))")
+    shop.sql("INSERT INTO t VALUES ('mug', '', 1)")
+    assert shop.load("t", "sku,size,count\nmug,,6\n,,8\ncap,,7\n") == {3: "the key (size, sku) is empty"}
+    assert shop.sql("TABLE t ORDER BY count") == [("mug", "", 6), ("cap", "", 7)]
