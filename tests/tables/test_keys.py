@@ -45,3 +45,20 @@ def test_part_of_a_key_can_be_empty_text(shop):
     shop.sql("INSERT INTO t VALUES ('mug', '', 1)")
     assert shop.load("t", "sku,size,count\nmug,,6\n,,8\ncap,,7\n") == {3: "the key (size, sku) is empty"}
     assert shop.sql("TABLE t ORDER BY count") == [("mug", "", 6), ("cap", "", 7)]
+
+
+@pytest.mark.parametrize("options", [{}, {"ignore_extra": True}])
+def test_header_that_names_a_relation_is_refused_with_its_remedy(shop, options):
+    shop.sql("CREATE TABLE t (k int PRIMARY KEY, warehouse_id int)")
+    with pytest.raises(ConfigError, match=r"--rename Warehouse=warehouse_id\. To look up codes, write a handler"):
+        shop.load("t", "k,Warehouse\n1,10\n", **options)
+    assert shop.load("t", "k,Warehouse\n1,10\n", rename={"Warehouse": "warehouse_id"}, **options) == {}
+    assert shop.load("t", "k,Warehouse,Warehouse ID\n2,North,20\n", ignore_extra=True) == {}
+    assert shop.sql("TABLE t ORDER BY k") == [(1, 10), (2, 20)]
+
+
+def test_parents_ids_are_refused_if_the_files_own_ids_are_ignored(shop):
+    shop.sql("CREATE TABLE t (id serial PRIMARY KEY, code text UNIQUE, parent_id int REFERENCES t)")
+    shop.sql("INSERT INTO t (code) VALUES ('old')")
+    with pytest.raises(ConfigError, match="parent_id refers to the file's id"):
+        shop.load(shop.register("t", key="code"), "ID,Code,Parent ID\n1,a,\n2,b,1\n", ignore_extra=True)
