@@ -62,3 +62,14 @@ def test_parents_ids_are_refused_if_the_files_own_ids_are_ignored(shop):
     shop.sql("INSERT INTO t (code) VALUES ('old')")
     with pytest.raises(ConfigError, match="parent_id refers to the file's id"):
         shop.load(shop.register("t", key="code"), "ID,Code,Parent ID\n1,a,\n2,b,1\n", ignore_extra=True)
+
+
+@pytest.mark.parametrize("owner", [{"group": "acme"}, {"metadata": {"customer": 7}}])
+def test_import_with_an_owner_needs_a_value_in_where_or_a_feed(shop, owner):
+    shop.sql("CREATE TABLE t (k int PRIMARY KEY, tenant text)")
+    for where in (None, {}, {"tenant": None}):
+        with pytest.raises(ConfigError, match="cannot tell customers or tenants apart"):
+            shop.load(shop.register("t", where=where), "k\n1\n", **owner)
+    assert shop.load(shop.register("t", where={"tenant": "acme"}), "k\n2\n", **owner) == {}
+    assert shop.load("t", "k\n3\n", name="feed", key="k", **owner) == {}
+    assert shop.sql("TABLE t ORDER BY k") == [(2, "acme"), (3, None)]
