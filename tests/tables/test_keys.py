@@ -73,3 +73,12 @@ def test_import_with_an_owner_needs_a_value_in_where_or_a_feed(shop, owner):
     assert shop.load(shop.register("t", where={"tenant": "acme"}), "k\n2\n", **owner) == {}
     assert shop.load("t", "k\n3\n", name="feed", key="k", **owner) == {}
     assert shop.sql("TABLE t ORDER BY k") == [(2, "acme"), (3, None)]
+
+
+def test_import_of_ids_names_the_statement_that_moves_their_sequence(shop):
+    shop.sql('CREATE TABLE "T" ("No" serial PRIMARY KEY, seats int)')
+    with pytest.warns(UserWarning, match="do not advance") as caught:
+        shop.app.import_file(shop.write("No,seats\n1,4\n7,5\n"), shop.register('"T"'))
+    shop.jobs.run_pending()
+    shop.sql(str(caught[0].message).partition("run: ")[2])
+    assert shop.value('INSERT INTO "T" (seats) VALUES (9) RETURNING "No"') == 8
