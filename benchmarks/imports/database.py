@@ -1,14 +1,17 @@
-"""How much CPU time does it take to load a CSV file into PostgreSQL, compared with other loaders?
+"""How much CPU time does it take to load a file into PostgreSQL, compared with other loaders?
 
 The figures are the user and system time of every process but PostgreSQL, with start-up, and the peak memory of the
-largest one. PostgreSQL's own time follows them. batchq runs `tables.register` with one worker.
+largest one. PostgreSQL's own time follows them. Times and ratios are medians with their ranges. batchq runs
+`tables.register` with one worker.
 
 The narrow file has three columns. The wide one has 20, and the others are variants of it: one has a long column, one
 is German, one is a workbook, in one 1% of the rows violate a CHECK constraint, and during one the worker is killed.
-Only batchq loads the last four, and it is compared with the other loaders' time for the wide file.
+polars also loads the workbook. Only batchq loads the other three, and it is compared with the other loaders' time for
+the wide file.
 
 Needs PostgreSQL's server programs, and the `test` and `test-apps` extras. pgloader must be on PATH, and --python must
-have pandas, SQLAlchemy, pyarrow and dlt[postgres]. A loader that is missing is reported and skipped.
+have pandas, SQLAlchemy, polars, fastexcel, psycopg, pyarrow and dlt[postgres]. A loader that is missing is reported and
+skipped.
 """
 
 import argparse
@@ -19,7 +22,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -34,7 +37,11 @@ from tests.support import postgres
 
 TABLE = "CREATE TABLE orders (number bigint PRIMARY KEY, customer text, total numeric CHECK (total >= 0))"
 FOR_ALL = ["narrow", "wide", "long"]
-FILES = [*FOR_ALL, "german", "xlsx", "bad", "killed"]
+#: The files that no other loader reads.
+AS_WIDE = ["german", "bad", "killed"]
+FILES = [*FOR_ALL, "xlsx", *AS_WIDE]
+#: What each loader needs in --python.
+MODULES = {"pandas": "pandas", "polars": "polars, fastexcel, psycopg", "dlt": "dlt"}
 APP = "from batchq import App, tables\napp = App()\ntables.register(app, {!r}, where={{}})\n"
 #: Kills the worker once, in the transaction of its first pack.
 KILL = """
@@ -141,8 +148,9 @@ def with_peer(folder: Path, path: Path, name: str, python: str) -> list[Usage]:
 
 
 def is_installed(name: str, python: str) -> bool:
-    if name in ("pandas", "dlt"):
-        return subprocess.run([python, "-c", f"import {name}"], capture_output=True, check=False).returncode == 0
+    if name in MODULES:
+        command = [python, "-c", f"import {MODULES[name]}"]
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
     return name != "pgloader" or shutil.which(name) is not None
 
 
@@ -154,7 +162,8 @@ def compare(
     table = TABLE if path.stem == "narrow" else database_wide.TABLE
     app = APP.format("orders") + (KILL if path.stem == "killed" else "")
     runs: Runs = defaultdict(list)
-    loaders = [(store, "batchq") for store in stores] + [("", name) for name in args.peers if path.stem in FOR_ALL]
+    peers = [name for name in args.peers if path.stem in FOR_ALL or (name, path.stem) == ("polars", "xlsx")]
+    loaders = [(store, "batchq") for store in stores] + [("", name) for name in peers]
     for store, name in loaders * args.repeat:
         database.execute(f"DROP SCHEMA public CASCADE; CREATE SCHEMA public; {table}")
         folder, before_s = Path(tempfile.mkdtemp(dir=path.parent)), server_cpu_s(database)
@@ -169,21 +178,26 @@ def compare(
     return runs
 
 
-def report(runs: Runs, peers: Runs) -> None:
-    bases = {name: rig.middle(run.cpu_s for run in repeats) for (store, name), repeats in peers.items() if not store}
+def with_range(values: Sequence[float], unit: str, digits: int = 1) -> str:
+    return f"{rig.middle(values):.{digits}f} {unit} ({min(values):.{digits}f}-{max(values):.{digits}f})"
+
+
+def ratio_to(name: str, ours: list[Run], theirs: list[Run]) -> str:
+    return with_range([one.cpu_s / other.cpu_s for one, other in zip(ours, theirs, strict=True)], f"x {name}", 2)
+
+
+def report(runs: Runs, compared: Runs) -> None:
+    peers = {name: repeats for (store, name), repeats in compared.items() if not store}
     for (store, name), repeats in runs.items():
-        seconds = [run.cpu_s for run in repeats]
         memory = max(one.memory_mib for run in repeats for one in run.used)
-        by_process = zip(*(run.used for run in repeats), strict=True)
-        parts = zip(("importer", "pool", "Redis") if store else (), by_process, strict=False)
-        rig.row(
-            store,
-            name,
-            f"{rig.middle(seconds):.1f} s ({min(seconds):.1f}-{max(seconds):.1f}), {memory:.0f} MiB",
-            f"PostgreSQL {rig.middle(run.server_s for run in repeats):.1f} s",
-            ", ".join(f"{rig.middle(seconds) / base_s:.2f} x {base}" for base, base_s in bases.items()),
-            ", ".join(f"{part} {rig.middle(one.cpu_s for one in used):.1f} s" for part, used in parts),
-        )
+        cells = [f"{with_range([run.cpu_s for run in repeats], 's')}, {memory:.0f} MiB"]
+        cells.append(f"PostgreSQL {rig.middle(run.server_s for run in repeats):.1f} s")
+        if store:
+            by_process = zip(*(run.used for run in repeats), strict=True)
+            parts = zip(("importer", "pool", "Redis"), by_process, strict=False)
+            cells.append(", ".join(f"{part} {rig.middle(one.cpu_s for one in used):.1f} s" for part, used in parts))
+            cells += [ratio_to(peer, repeats, theirs) for peer, theirs in peers.items()]
+        rig.row(store, name, *cells)
 
 
 def main() -> None:
@@ -191,8 +205,8 @@ def main() -> None:
         __doc__,
         rows=rig.Option(200_000, 2000, "N", "rows in the file"),
         files=rig.Option(FILES, FILES, "KIND", ", ".join(FILES)),
-        peers=rig.Option(["script", "pgloader", "pandas", "dlt"], ["script"], "NAME", "other loaders"),
-        python=rig.Option(sys.executable, sys.executable, "PATH", "the interpreter that has pandas and dlt"),
+        peers=rig.Option(["script", "pgloader", "pandas", "polars", "dlt"], ["script"], "NAME", "other loaders"),
+        python=rig.Option(sys.executable, sys.executable, "PATH", "the interpreter that has pandas, polars and dlt"),
     )
     if not set(args.files) <= set(FILES):
         sys.exit(f"Invalid --files. Choose from {', '.join(FILES)}.")
@@ -211,7 +225,7 @@ def main() -> None:
             results[kind] = compare(
                 args, database, stores, Path(folder, f"{kind}.{'xlsx' if kind == 'xlsx' else 'csv'}")
             )
-            report(results[kind], results.get(kind if kind in FOR_ALL else "wide", {}))
+            report(results[kind], results.get("wide" if kind in AS_WIDE else kind, {}))
 
 
 if __name__ == "__main__":

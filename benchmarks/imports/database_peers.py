@@ -1,6 +1,7 @@
 """The other Python loaders of database.py and feeds.py. Usage: database_peers.py LOADER FILE"""
 
 import csv
+import io
 import os
 import sys
 from datetime import date, datetime
@@ -57,6 +58,19 @@ def with_pandas(path: str) -> None:
         frame.to_sql("orders", engine, if_exists="append", index=False)
 
 
+def with_polars(path: str) -> None:
+    """Read the whole file into typed columns, and send those with one COPY."""
+    import polars as pl
+    import psycopg
+
+    frame = pl.read_excel(path) if path.endswith(".xlsx") else pl.read_csv(path, try_parse_dates=True)
+    with psycopg.connect() as database, database.cursor().copy("COPY orders FROM STDIN (FORMAT csv)") as copy:
+        for part in frame.iter_slices():
+            text = io.BytesIO()
+            part.write_csv(text, include_header=False)
+            copy.write(text.getbuffer())
+
+
 def with_dlt(path: str, table: str = "orders", **hints: str) -> None:
     os.environ |= {"RUNTIME__DLTHUB_TELEMETRY": "false", "DLT_DATA_DIR": os.path.abspath("dlt")}
     import dlt
@@ -76,6 +90,7 @@ if __name__ == "__main__":
         "script": script,
         "wide_script": wide_script,
         "pandas": with_pandas,
+        "polars": with_polars,
         "dlt": with_dlt,
         "dlt_merge": dlt_merge,
     }

@@ -5,8 +5,10 @@ records have changed and 0.1% have left. The keys are in no order. Only the feed
 batchq has one worker, and uses either `tables.register` or a batch handler with --pack.
 
 The figures are the user and system time of every process but PostgreSQL, with start-up, and the peak memory of the
-importer. PostgreSQL's own time follows them. Needs PostgreSQL's server programs, and the `test` and `test-apps` extras.
---python must have pyarrow and dlt[postgres], or dlt is skipped.
+importer. PostgreSQL's own time follows them. Times and ratios are medians with their ranges.
+
+Needs PostgreSQL's server programs, and the `test` and `test-apps` extras. --python must have pyarrow and dlt[postgres],
+or dlt is skipped.
 """
 
 import argparse
@@ -19,7 +21,18 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from imports.database import APP as TABLE_APP
-from imports.database import Run, Usage, is_installed, postgres, server_cpu_s, start, usages, with_batchq
+from imports.database import (
+    Run,
+    Usage,
+    is_installed,
+    postgres,
+    ratio_to,
+    server_cpu_s,
+    start,
+    usages,
+    with_batchq,
+    with_range,
+)
 from support import rig
 
 TABLE = "CREATE TABLE prices (sku text PRIMARY KEY, name text, price numeric)"
@@ -114,16 +127,15 @@ def compare(
 
 
 def report(runs: Runs) -> None:
-    total_s = {key: rig.middle(run.cpu_s for run in repeats) for key, repeats in runs.items()}
     for key in sorted(runs, key=lambda key: NIGHTS.index(key[2])):
         store, name, night = key
-        seconds = [run.used[0].cpu_s for run in runs[key]]
-        memory = max(run.used[0].memory_mib for run in runs[key])
-        cells = [f"importer {rig.middle(seconds):.1f} s ({min(seconds):.1f}-{max(seconds):.1f}), {memory:.0f} MiB"]
-        cells.append(f"PostgreSQL {rig.middle(run.server_s for run in runs[key]):.1f} s")
-        cells.append(f"in all {total_s[key]:.1f} s")
-        if store and (dlt_s := total_s.get(("", "dlt merge", night))):
-            cells.append(f"{total_s[key] / dlt_s:.2f} x dlt")
+        repeats = runs[key]
+        memory = max(run.used[0].memory_mib for run in repeats)
+        cells = [f"in all {with_range([run.cpu_s for run in repeats], 's')}"]
+        cells.append(f"PostgreSQL {rig.middle(run.server_s for run in repeats):.1f} s")
+        cells.append(f"importer {rig.middle(run.used[0].cpu_s for run in repeats):.1f} s, {memory:.0f} MiB")
+        if store and (dlt := runs.get(("", "dlt merge", night))):
+            cells.append(ratio_to("dlt", repeats, dlt))
         rig.row(store, f"{night}, {name}", *cells)
 
 

@@ -5,7 +5,8 @@ time is that of the producer, all worker processes and Redis, less what they use
 a ratio is the median of those of each pair. batchq runs as `start -n 2` with the defaults of `webhooks.register`, and
 without uvloop. BlitzQ has one process with uvloop, and no limits, circuits, history or check of addresses.
 
-With one host, batchq sends 10 deliveries at a time and BlitzQ 200, so their rates are not comparable.
+batchq sends 10 deliveries at a time to one endpoint. If the answers are slow, BlitzQ has the same limit, because a
+process that wakes for each answer uses more CPU time than one that finds many waiting. Otherwise it sends 200.
 
 The last rows have the caller's CPU time for each event of `publish` and `publish_many`.
 """
@@ -30,6 +31,8 @@ from webhooks.webhooks import receiver
 
 #: How long the idle processes are measured, for a run of this many deliveries or more.
 IDLE_S, IDLE_FROM = 1.0, 100
+#: BlitzQ's requests at a time. The second is the default of `endpoint_limit`.
+AT_A_TIME, AT_A_TIME_IF_SLOW = 200, 10
 
 
 class Case(NamedTuple):
@@ -67,11 +70,13 @@ OURS = System(
 )
 
 
-def install_blitzq() -> System:
+def blitzq(case: Case) -> System:
+    """Install it if necessary."""
     packages = (*systems.read("blitzq").packages, "aiohttp", "orjson", "standardwebhooks")
     python = environments.python("blitzq-delivers", packages)
     worker = [str(python.with_name("blitzq")), "worker", "peers.hooks_blitzq:app"]
-    return System([str(python), "-m", "peers.hooks_blitzq"], [*worker, "-c", "200", "--log-level", "ERROR"])
+    at_a_time = AT_A_TIME_IF_SLOW if case.latency_s else AT_A_TIME
+    return System([str(python), "-m", "peers.hooks_blitzq"], [*worker, "-c", str(at_a_time), "--log-level", "ERROR"])
 
 
 @contextmanager
@@ -128,9 +133,9 @@ def run(system: System, case: Case, url: str, jobs: int) -> Cost:
 
 
 def compare(args: argparse.Namespace, new_url: Callable[[], str]) -> None:
-    rival = None if args.smoke else install_blitzq()
     for name in args.cases:
         case = CASES[name]
+        rival = None if args.smoke else blitzq(case)
         # Only 50 such deliveries end in a second.
         jobs = args.jobs // 5 if case.latency_s else args.jobs
         ours, ratios = [], []
