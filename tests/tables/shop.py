@@ -1,11 +1,14 @@
 """An app with tables in a database of its own, under `app.testing()`."""
 
 import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from itertools import count
 
 import pytest
 
 from batchq import App, tables
+from tests.support.waiting import until
 
 
 class Shop:
@@ -35,6 +38,21 @@ class Shop:
         imported = self.send(self.register(handler) if isinstance(handler, str) else handler, text, suffix, **options)
         self.jobs.run_pending()
         return reasons(imported)
+
+    @contextmanager
+    def committed_once_awaited(self, statement):
+        """Run a statement in a transaction of the application, which commits when a job waits for it."""
+        import psycopg
+
+        def commit():
+            until(lambda: self.sql("SELECT 1 FROM pg_locks WHERE NOT granted"), "a job waits")
+            request.commit()
+
+        with psycopg.connect(self.database.url.replace("+psycopg", "")) as request, ThreadPoolExecutor() as threads:
+            request.execute(statement)
+            committed = threads.submit(commit)
+            yield
+            committed.result()
 
 
 def reasons(imported):
