@@ -5,7 +5,7 @@ from inspect import getattr_static
 from types import SimpleNamespace
 from typing import Any
 
-from batchq.tables.django_database import database_of, django_connection
+from batchq.tables.django_database import database_of, django_connection, generic_referrers
 from batchq.tables.models.model import (
     IN_SQL,
     IS_PASSWORD,
@@ -27,6 +27,7 @@ def of_django(table: Any, url: str) -> Model:
     if meta.concrete_model._meta.parents:
         raise unsupported(meta.label, "a parent model with a table of its own")
     model = Model(meta.model_name, '"{}"'.format(meta.db_table.strip('"')), url, timezone=settings.TIME_ZONE)
+    model.referrers = partial(generic_referrers, meta)
     if not url:
         model.connect = partial(django_connection, table)
     is_tree = any(map(_is_position, meta.concrete_fields))

@@ -1,6 +1,6 @@
 """What the catalog cannot say about a table: where it is, its handler's options, and what only its model knows."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cache
 from inspect import getattr_static
@@ -53,6 +53,8 @@ class Model:
     late_choices: dict[str, Callable[[], list[Any] | None]] = field(default_factory=dict)
     #: A new record needs these columns from its row, because only an instance could fill them in.
     computed: set[str] = field(default_factory=set)
+    #: Returns SQL like that of `_CASCADES` in `removals`, for each relation that has no foreign key.
+    referrers: Callable[[], Iterable[str]] = tuple
     #: The only values that the application can read, as text.
     choices: dict[str, frozenset[str]] = field(default_factory=dict)
 
