@@ -21,7 +21,8 @@ def django_connection(table: Any) -> Any:
     if database.connection is not None and database.connection.closed:
         database.close()
     try:
-        database.ensure_connection()
+        # A backend can prepare its session for each cursor, as django-tenants does to choose the schema.
+        database.cursor().close()
     except Error as error:
         raise error.__cause__ or error from None
     return database.connection
