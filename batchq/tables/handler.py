@@ -63,7 +63,7 @@ def register(
     def save(jobs: list[BatchJob]) -> None:
         match jobs[0].args:
             case [PackText() as text]:
-                if not database().copy(text):
+                if not database().copy(jobs[0], text):
                     jobs[0].fail(RowRefused("the rows must be merged"))
             case _:
                 database().save(jobs)
