@@ -44,12 +44,18 @@ def register(
     uses its own database, and the others use the `PG` environment variables. `key` names the columns of a unique index,
     and defaults to the primary key. The handler and its queue are named after the table.
 
+    An engine's `url` has neither its `connect_args` nor its `schema_translate_map`. If those choose the schema, name it
+    in `table` or in the URL's `options`.
+
     `where` declares which records are the handler's own, as in `{"supplier": "acme"}`, and `{}` means all. Every row
     gets these values, and a feed removes only records that have them. A row is refused if its record has another value
     than NULL there. None, True and False are states instead, which a row restores, as in `{"deleted_at": None}`.
     """
     if find_spec("psycopg") is None:
-        raise ConfigError("tables.register needs psycopg 3. Install batchq's extra `postgres`, or psycopg[binary].")
+        raise ConfigError(
+            "tables.register needs psycopg 3. Install batchq's extra `postgres`, or psycopg[binary]. "
+            "Django then uses it instead of psycopg2, so test a Django project's own SQL first."
+        )
     model = model_of(table, url, key, where)
     name = name or model.name
 
