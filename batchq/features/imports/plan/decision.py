@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from batchq.errors import ConfigError
-from batchq.features.imports.convert.annotations import CONVERTED, RESOLVED
+from batchq.features.imports.convert.annotations import CONVERTED, RESOLVED, TABLE
 from batchq.features.imports.corrections.digests import REJECTED, Digests
 from batchq.features.imports.plan.removals import Removals, find_removals, has_lost
 from batchq.features.imports.plan.retyping import Retyping
@@ -147,6 +147,17 @@ def _for_same_content(last: LastImport, now: ImportState, *, only_changed: bool,
     if before.finished and not last.is_cancelled and not _changed_options(before, now):
         raise ImportedLongAgo(f"{problem} {_RESTART_ADVICE}")
     raise InputRefused(f"{problem} {_RESTART_ADVICE}")
+
+
+def must_start_again(last: LastImport, now: ImportState) -> bool:
+    """Whether a table's import was interrupted, and a migration or an upgrade has changed which rows it accepts.
+
+    Its packs would have other rows now, so resuming could skip some. A table's rows can safely be repeated.
+    """
+    before = last.state
+    if before.finished or before.compared_with or last.is_cancelled or before.content != now.content:
+        return False
+    return TABLE in before.options and TABLE in now.options and before.options[TABLE] != now.options[TABLE]
 
 
 def is_repetition(last: LastImport, now: ImportState) -> bool:
