@@ -1,10 +1,4 @@
-"""The errors of a table's handler."""
-
-from batchq.errors import BatchqError
-
-
-class RowRefused(BatchqError):
-    """The table cannot take a row, or cannot remove a record. Nothing was changed, and the job is dead."""
+"""The error for a table that a handler cannot use."""
 
 
 class Unusable(Exception):

@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from batchq.app import App
 from batchq.core.formats.packs import PackText
-from batchq.core.handlers.tables import TableSpec
+from batchq.core.handlers.tables import RowRefused, TableSpec
 from batchq.core.jobs.attempt import BatchJob
 from batchq.errors import ConfigError
 from batchq.handler import BatchHandler
-from batchq.tables.errors import RowRefused
 from batchq.tables.models import model_of
 
 if TYPE_CHECKING:

@@ -4,8 +4,8 @@ from typing import Any
 
 from psycopg import Cursor
 
+from batchq.core.handlers.tables import RowRefused
 from batchq.tables.columns import to_json
-from batchq.tables.errors import RowRefused
 from batchq.tables.layout import Layout, Row
 from batchq.tables.models.model import Model
 from batchq.tables.refusals import run_for_rows

@@ -6,7 +6,7 @@ from functools import partial
 from inspect import getclosurevars
 from typing import Any, Never
 
-from batchq.tables.errors import RowRefused
+from batchq.core.handlers.tables import RowRefused
 from batchq.tables.models.model import (
     IN_SQL,
     NEEDS_RECORD,
