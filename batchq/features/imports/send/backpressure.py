@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from batchq.client.producer import Producer
 from batchq.core.formats.batch import BatchStats
+from batchq.core.storage.store import Store
 from batchq.errors import QueueFull, Snooze
 from batchq.features.imports.send.starvation import Starvation
 
@@ -54,6 +55,21 @@ class LimitedRows:
             self._ended = ended
             self._since = now
         return now - self._since >= STANDSTILL_S
+
+
+def check_snoozed_packs(store: Store, queue: str, batch_id: str, offered: int, limit: int) -> None:
+    """Raise QueueFull if a table's packs wait for its database, which the store's `max_pending` leaves out.
+
+    `offered` and `limit` count rows. A row that waits as a job of its own does not count, because its parent may be
+    in the next pack.
+    """
+    delayed = store.stats(queue).counts["delayed"]
+    batch = store.batch(queue, batch_id) if delayed else None
+    if batch is None or batch.closed or offered < batch.total:
+        return
+    # This leaves out the single rows, but also one row of each delayed pack.
+    if batch.pending - delayed >= limit:
+        raise QueueFull(f"queue {queue}: {batch.pending} rows of the import are waiting")
 
 
 @dataclass(slots=True)
