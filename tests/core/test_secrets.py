@@ -46,6 +46,7 @@ def test_secret_is_removed_in_each_spelling(spell):
     [
         ("got vK7pQ2…", "got ***…"),
         ("input_value='vK7p...wZ9x', type=dict", "input_value='***...***', type=dict"),
+        ("input_value='example....2wZ9x', type=dict", "input_value='example....***', type=dict"),
         ("a" * 100 + " vK7pQ", "a" * 100 + " ***"),
         ("short vK7pQ", "short vK7pQ"),
         ("Loading...", "Loading..."),

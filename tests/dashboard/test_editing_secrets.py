@@ -153,6 +153,43 @@ def test_edit_that_would_show_a_renamed_password_is_refused(app, client):
         assert SECRET not in client.html(PAGE)
 
 
+@pytest.mark.parametrize("by_name", [True, False])
+def test_password_that_equals_the_users_name_can_be_changed(app, client, by_name):
+    calls = []
+
+    @app.job(name="connect")
+    def connect(user: str, password: str):
+        calls.append((user, password))
+        raise Dead("refused")
+
+    login = {"user": "postgres", "password": "postgres"}
+    with app.testing() as jobs:
+        call = connect.options(job_id="one")
+        call.enqueue(**login) if by_name else call.enqueue(*login.values())
+        jobs.run_pending()
+        assert client.send_form(PAGE, password=SECRET).is_success
+        jobs.run_pending()
+        assert calls[1] == ("postgres", SECRET)
+        assert SECRET not in client.html(PAGE)
+
+
+def test_password_of_digits_stays_text_without_an_annotation(app, client):
+    calls = []
+
+    @app.job(name="connect")
+    def connect(port, password, token):
+        calls.append((port, password, token))
+        raise Dead("refused")
+
+    with app.testing() as jobs:
+        connect.options(job_id="one").enqueue(21, SECRET, None)
+        jobs.run_pending()
+        assert client.send_form(PAGE, port="22", password="12345678").is_success
+        jobs.run_pending()
+        assert calls[1] == (22, "12345678", None)
+        assert "12345678" not in client.html(PAGE)
+
+
 def test_values_cannot_move_to_new_positions_without_the_code(app):
     calls = []
     with app.testing() as jobs:
