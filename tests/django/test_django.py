@@ -80,7 +80,7 @@ TYPED_TASK = """
 from decimal import Decimal
 
 @api.task(takes_context=True)
-def stock(context, sku: str, qty: int, is_sold: bool | None, price: Decimal):
+def stock(context, sku: str, qty: int, is_sold: bool | None, price: Decimal | str):
     note("stock", sku, qty, is_sold, price)
 """
 
@@ -97,3 +97,35 @@ def test_import_refuses_text_for_a_tasks_numbers_until_their_types_are_listed(si
     site.run(*command, "--types", "qty:int,is_sold:bool?")
     site.run(*MANAGE, "batchq", "start", "-n", "1", "--burst")
     assert [note for note in site.notes() if len(note) == 5] == [["stock", "007", 2, False, "1.50"]]
+
+
+OTHER_TASKS = """
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Literal
+
+@api.task
+def grade(sku: str, level: Literal["low", "high"]): ...
+
+@api.task
+def weigh(sku: str, sizes: Sequence[int], box: tuple[int, int], price: Decimal, level: Literal["low", "high"]): ...
+
+@api.task
+def remove_number(sku: int): ...
+
+@api.task
+def remove_text(sku: int | str): ...
+"""
+
+
+def test_import_refuses_text_unless_a_tasks_annotation_allows_it(site):
+    with (site.folder / "django_site" / "tasks.py").open("a") as file:
+        file.write(OTHER_TASKS)
+    (site.folder / "in.csv").write_text('sku,sizes,box,price,level\n7,"[1, 2]","[1, 2]",2.50,low\n')
+    command = (*MANAGE, "batchq", "import", "in.csv", "--ignore-extra", "--job")
+    refusal = site.run(*command, "django_site.tasks.weigh", code=2).stderr
+    assert "would receive sizes, box, price as text" in refusal
+    feed = (*command, "django_site.tasks.grade", "--name", "grades", "--key", "sku", "--on-removed")
+    refusal = site.run(*feed, "django_site.tasks.remove_number", code=2).stderr
+    assert "remove_number would receive sku as text" in refusal
+    assert "1 jobs enqueued" in site.run(*feed, "django_site.tasks.remove_text").stdout

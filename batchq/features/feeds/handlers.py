@@ -1,6 +1,7 @@
 """Checks a feed's two handlers, and derives from them how a key is read and how a removal becomes a job."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import NoneType
 from typing import Any
@@ -12,11 +13,12 @@ from batchq.core.reporting.masking import mask, mask_passwords
 from batchq.core.util.json import orjson
 from batchq.errors import ConfigError
 from batchq.features.feeds.key_file import SEPARATOR
+from batchq.features.imports.advise.mistakes import MAX_ROWS, check_text_for_task
 from batchq.features.imports.convert.build import Build, JobTerms, arguments_builder
 from batchq.features.imports.convert.column_map import find_name
 from batchq.features.imports.convert.conversion import Invalid, RowConverter, RowFormat
 from batchq.features.imports.open.opener import Input
-from batchq.features.imports.readers.rows import InputRefused, listed, shorten
+from batchq.features.imports.readers.rows import InputRefused, Row, listed, shorten
 from batchq.features.imports.request import Options
 from batchq.features.imports.send.job_maker import locate_column
 
@@ -147,8 +149,21 @@ def removal_builder(registry: Registry, input_: Input, options: Options, terms: 
             arity.check((), dict.fromkeys(key.parameters))
         except TypeError as error:
             raise ConfigError(f"--on-removed: {name} must take the key ({key}) and need no more: {error}") from None
+    if handler.task is not None:
+        check_text_for_task(handler, _text_parameters(input_, key), input_.source.shown)
     # The key's cells are kept as their job stored them, which is as in a JSON file.
     types = input_.types
     format_ = RowFormat(types, is_text=False, has_decimal_commas=False, with_point=types.by_column, is_read=False)
     converter = RowConverter(handler, format_)
     return arguments_builder(replace(terms, policy=converter.with_values(handler.policy), converter=converter))
+
+
+def _text_parameters(input_: Input, key: Key) -> list[str]:
+    """Return the parameters of the key that the first rows store as text."""
+    found: set[str] = set()
+    for row in input_.sample.rows[:MAX_ROWS]:
+        if isinstance(row, Row):
+            with suppress(ValueError, TypeError):
+                arguments = key.arguments(key.cells(input_.column_map(row.value)))
+                found.update(name for name, cell in arguments.items() if isinstance(cell, str))
+    return sorted(found)
