@@ -42,7 +42,7 @@ from batchq.webhooks.request import (
     sign,
     sign_with,
 )
-from batchq.webhooks.urls import Blocked, check_url, host_of
+from batchq.webhooks.urls import Blocked, basic_authorization, check_url, host_of, split_credentials
 
 _UNREACHABLE = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.ClientHttpProxyError, gaierror)
 #: What a request raises if its URL is not allowed, and if it gets no response.
@@ -78,8 +78,9 @@ class Sender:
         if mask_text(address) != address:
             job.annotate(url_digest=digest(address))
         try:
-            target = check_url(address)
-            own = check_headers(message.headers)
+            bare_url, login = split_credentials(address)
+            target = check_url(bare_url)
+            own = merge(check_headers(message.headers), basic_authorization(login))
             secrets = self.secrets
             if callable(secrets):
                 secrets = list_of_secrets(await call_application(self.app, secrets, url))

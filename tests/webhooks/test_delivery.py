@@ -4,6 +4,7 @@ import asyncio
 import ipaddress
 import json
 import re
+from base64 import b64encode
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 
@@ -13,7 +14,7 @@ from batchq import App, Breaker
 from batchq.core.formats.states import State
 from batchq.core.util.durations import retry_after_s
 from batchq.ingress.signatures import verify_standard
-from batchq.webhooks import Blocked, host_of, register
+from batchq.webhooks import Blocked, endpoint_of, host_of, register
 from batchq.webhooks.guard import Guard, is_public
 from batchq.webhooks.urls import check_url
 from tests.support.dependencies import require
@@ -179,6 +180,16 @@ def test_private_addresses_and_their_ipv6_embeddings_are_not_public() -> None:
 def test_url_needs_an_http_scheme_a_host_and_no_password(url: str) -> None:
     with pytest.raises(Blocked, match="url"):
         check_url(url)
+
+
+def test_user_and_password_of_a_url_become_basic_authentication(receiver: Receiver) -> None:
+    app = App("memory:")
+    deliver = register(app, secrets=[SECRET], private=True)
+    url = f"{receiver.url}/hook".replace("//", "//ann:p%40ssword@")
+    with app.testing(inline=True):
+        deliver.enqueue(url, {})
+    assert [got.headers["authorization"] for got in receiver.got] == [f"Basic {b64encode(b'ann:p@ssword').decode()}"]
+    assert endpoint_of(url) == endpoint_of(f"{receiver.url}/hook")
 
 
 def test_unparsable_url_fails_without_a_retry() -> None:

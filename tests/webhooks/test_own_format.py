@@ -32,6 +32,14 @@ def sent(monkeypatch):
     return requests
 
 
+@pytest.mark.parametrize("event_id", [42, 0])
+def test_sign_gets_the_event_id_as_text(app, harness, receiver, event_id):
+    customers = Customers(app, sign=lambda content, secrets, event_id: {"X-Event": event_id}, secrets=["any text"])
+    customers.deliver.enqueue(receiver.url, {}, event_id=event_id)
+    harness.run_pending()
+    assert [got.headers["x-event"] for got in receiver.got] == [str(event_id)]
+
+
 def test_own_signature_replaces_the_standard_one_for_both_kinds_of_deliveries(app, harness, receiver):
     customers = Customers(app, sign=sign, secrets=["", "any text"])
     customers.set(receiver.url, secret="any text")
