@@ -6,6 +6,12 @@ from tests.support.dependencies import require
 from tests.support.ordering import work_until_waited_for
 
 
+async def without_thread(function, *args):
+    """Replaces `asyncio.to_thread`, so that the order of saved steps does not depend on threads."""
+    await asyncio.sleep(0)
+    return function(*args)
+
+
 async def gather(*tasks):
     await asyncio.gather(*tasks, return_exceptions=True)
 

@@ -7,15 +7,10 @@ from contextlib import nullcontext
 import pytest
 
 from batchq import JobCancelled, current_job
-from tests.features.steps.joins import gather, group, group_whose_body_waits, nested_gather, one_by_one
+from tests.features.steps.joins import gather, group, group_whose_body_waits, nested_gather, one_by_one, without_thread
 
 JOINS = [asyncio.gather, gather, nested_gather, group, group_whose_body_waits, one_by_one]
 SEEDS = [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 300))]
-
-
-async def without_thread(function, *args):
-    await asyncio.sleep(0)
-    return function(*args)
 
 
 @pytest.mark.gate
@@ -24,7 +19,7 @@ def test_each_charge_is_refunded_once_and_after_those_of_its_subtasks(app, harne
     monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0)
     monkeypatch.setattr("batchq.features.steps.concurrent.POLL_S", 0)
     # If this timer fires, or the threads that save steps overtake each other, a replay can start queued tasks in
-    # another order, which parks the job. docs/steps.md states that limit.
+    # another order, which parks the job. test_semaphore_order.py shows that limit.
     monkeypatch.setattr("batchq.features.steps.unstarted.CHECK_S", None)
     monkeypatch.setattr("asyncio.to_thread", without_thread)
     joins = {}
