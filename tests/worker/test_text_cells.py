@@ -111,6 +111,14 @@ def test_middleware_may_rename_a_column_and_add_an_argument(app, jobs, import_wi
     assert seen == [(2, "acme")]
 
 
+def test_advice_for_a_doubtful_point_also_fits_an_envelope(app, jobs, import_without_app):
+    import_without_app(f"{HEADER}a,1,1.200,true\n")
+    declare(app)
+    jobs.run_pending()
+    [job] = app.jobs(state="delayed")
+    assert "remove it from the value" in job.errors[-1]["error"]
+
+
 def test_validate_false_keeps_the_text(app, jobs, import_without_app):
     import_without_app(f"{HEADER}a,1,1.200,false\n")
     seen = declare(app, validate=False)

@@ -44,6 +44,6 @@ class CellReader:
         if type(cell) is str and isinstance(value, Number | timedelta) and AMBIGUOUS_POINT.fullmatch(cell):
             raise ValueError(
                 f"{path}: the point may separate thousands. If it is a decimal point, give the handler validate=True. "
-                "Otherwise import the file with --app."
+                "Otherwise remove it from the value, or import a table with both --job and --app."
             )
         return value

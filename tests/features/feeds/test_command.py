@@ -99,7 +99,7 @@ def test_missing_file_is_a_refusal_that_cannot_be_accepted(spool):
     assert "stock  refused  none.csv" in spool.run("feeds").ended(1).out
     spool.run("feeds", "accept", "stock").ended(2, "must be corrected")
     spool.run("feeds", "run", "stock").ended(2, "Import its file instead")
-    spool.run("feeds", "forget", "stock").ended(0)
+    assert "or a pool still declares it" in spool.run("feeds", "forget", "stock").ended(0).out
     spool.run("feeds").ended(1, "no feed is known")
 
 
