@@ -5,6 +5,7 @@ import glob
 import os
 import re
 import time
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import PurePath
@@ -21,6 +22,9 @@ _LOCK_PREFIX = "~$"
 _DATE = re.compile(r"(?<!\d)(?<!\d\d[-_.]\d\d[-_.])(20\d\d)([-_.]?)(0[1-9]|1[0-2])\2(0[1-9]|[12]\d|3[01])")
 _SHORT_NUMBER = re.compile(r"(?<!\d)\d\d?(?!\d)")
 _MISSING = "missing"
+
+#: An absolute path and its modification time.
+type FileVersion = tuple[str, int]
 
 
 class Dated(NamedTuple):
@@ -69,13 +73,21 @@ def are_ordered(one: Dated, other: Dated) -> bool:
     return bool(one.date and other.date) and one.series == other.series and one.date != other.date
 
 
-def find_newest(pattern: str, last_signature: str, refused: set[str]) -> Delivery | None:
+def list_versions(patterns: Iterable[str]) -> set[FileVersion]:
+    return {(os.path.abspath(path), ns) for pattern in patterns for path, ns in _modification_times(pattern).items()}
+
+
+def find_newest(
+    pattern: str, last_signature: str, refused: set[str], ignored: Container[FileVersion] = ()
+) -> Delivery | None:
     """Return the last modified file or, if its path has a date, the one with the latest date.
 
     `last_signature` is that of the last file that was applied, or "". Only later files can be rivals, and only if
     their signatures are not among those of the `refused` files.
     """
     times = _modification_times(pattern)
+    if ignored:
+        times = {path: ns for path, ns in times.items() if (os.path.abspath(path), ns) not in ignored}
     if not times:
         return None
     # A date in the part of the path that all files share orders nothing.

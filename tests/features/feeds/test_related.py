@@ -154,11 +154,21 @@ def test_child_of_a_stuck_parent_is_late_an_hour_after_its_due_time(estate):
     estate.deliver(buildings="a", units="a1")
     estate.jobs.advance("5h")
     estate.slow.add("b")
-    estate.deliver(buildings="a b", units="a1 b1")
+    estate.deliver(buildings="a b")
     estate.jobs.advance("25h")
     assert estate.state() == "running: waiting for the feed buildings"
     estate.jobs.advance("1h")
     assert estate.state().startswith("late: waiting for the feed buildings")
+
+
+def test_child_whose_new_file_waits_for_a_stuck_parent_is_late_after_an_hour(estate):
+    estate.deliver(buildings="a", units="a1")
+    estate.slow.add("b")
+    estate.deliver(buildings="a b", units="a1 b1")
+    assert estate.state() == "running: waiting for the feed buildings"
+    estate.jobs.advance("61m")
+    assert estate.state().startswith("late: a new file has waited")
+    assert estate.state().endswith("the feed buildings comes first")
 
 
 def test_paused_parent_makes_the_child_late(estate):

@@ -33,8 +33,8 @@ def prices(tmp_path):
     prices = Prices(App(), tmp_path)
     prices.feed = prices.app.feed("prices", prices.save, key="sku", on_removed="remove", files=tmp_path / "prices.csv")
     prices.down.add("k0")
-    prices.write(f"{numbered(20)}|z,x")
     with prices.app.testing() as prices.jobs:
+        prices.write(f"{numbered(20)}|z,x")
         prices.jobs.run_for("6m")
         yield prices
 
