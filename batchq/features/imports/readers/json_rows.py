@@ -14,9 +14,9 @@ from batchq.features.imports.readers.encoding import DAMAGED
 from batchq.features.imports.readers.lines import LongLine, split_lines
 from batchq.features.imports.readers.rows import RAW_MAX, Row, Unreadable, UnreadableRow
 
-# Text that orjson may misread (a long run of digits, an exponent, an escaped surrogate), and whitespace before a colon,
-# which would defeat the count of keys in `read_json`.
-_RISKY = re.compile(rb'\d{17}|\d[eE]|\\u[dD]|"[ \t\r\n]+:')
+#: Gives all digits one form, and likewise whitespace and the cases of two letters.
+_ALIKE = bytes.maketrans(b"123456789ED\t\r\n", b"000000000ed   ")
+_MANY_DIGITS = b"0" * 17
 
 
 def read_json(text: bytes) -> Any:
@@ -27,13 +27,22 @@ def read_json(text: bytes) -> Any:
         # The error from `parse` includes the position.
         return parse(text)
     if (
-        _RISKY.search(text)
+        _is_risky(text)
         or text.count(b"{") + text.count(b"[") > MAX_DEPTH
         # Every key is followed by `":`. If there are no more of those than parsed keys, no key is duplicated.
         or text.count(b'":') > _count_keys(value)
     ):
         return parse(text)
     return value
+
+
+def _is_risky(text: bytes) -> bool:
+    """Whether orjson may misread the text, or a space before a colon defeats the count of keys in `read_json`.
+
+    The former are long runs of digits, exponents and escaped surrogates. A regular expression is 15 times as slow.
+    """
+    text = text.translate(_ALIKE)
+    return _MANY_DIGITS in text or b"0e" in text or b"\\ud" in text or b" :" in text
 
 
 def _count_keys(value: Any) -> int:

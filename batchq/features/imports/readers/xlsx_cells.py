@@ -15,7 +15,7 @@ from batchq.features.imports.readers.workbook import MAX_XML, Workbook, string_o
 _NOISE = re.compile(r"-?(?=[\d.]{17})\d+\.\d*(0{6}|9{6})\d{1,2}")
 
 
-class CellReader:
+class SheetReader:
     """Its code runs for every cell, and takes about a third of the time of a workbook's import."""
 
     def __init__(self, workbook: Workbook, *, as_shown: bool) -> None:
@@ -81,7 +81,7 @@ class CellReader:
         return formatted_text(number, code, self._workbook.epoch, as_shown=self._as_shown)
 
 
-class MarkingCellReader(CellReader):
+class MarkingSheetReader(SheetReader):
     """Gives the cells of text as `StoredText`."""
 
     def _text(self, node: Element) -> str:
