@@ -3,8 +3,8 @@ the feed is current only while it does.
 
 Each night changes the export, and draws outages, interrupted imports, lost writes, backlogs, cancellations, purges,
 requeues and long pauses. Only a record whose row is rejected, or whose job is dead, may differ. A `Family` adds a
-parent whose removals cascade, restores of both targets, and a second state folder. Set BATCHQ__TEST_SEEDS to try other
-seeds.
+parent whose removals cascade, restores of both targets, and a second state folder. A `TableWorld` has a PostgreSQL
+table, which the application shares. Set BATCHQ__TEST_SEEDS to try other seeds.
 """
 
 import json
@@ -12,12 +12,12 @@ import random
 import sqlite3
 import warnings
 from collections import Counter
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Literal
 
 import pytest
 
-from batchq import App, BatchJob, BatchqError, ConfigError, ImportRefused, fixed
+from batchq import App, BatchJob, BatchqError, ConfigError, ImportRefused, Snooze, fixed, tables
 from batchq.core.storage.chunks import chunked
 from batchq.features.feeds.actions import find_feed, mark_restored
 from batchq.features.feeds.key_file import KeyFile
@@ -25,6 +25,7 @@ from batchq.features.feeds.record import FEEDS, MAX_BACKUP_DAYS
 from tests.support.seeds import asked_seeds
 
 NIGHTS = 25
+TABLE_NIGHTS = 12
 KEYS = [(shop, sku) for shop in ("east", "west") for sku in range(15)]
 #: There are few values, so that old ones often return.
 GRADES = ("low", "fair", "high")
@@ -214,7 +215,8 @@ class World:
         if feed.state == "current":
             assert feed.file in self.possible_files
             source, rejected = self.exports[feed.file]
-            assert {key for key in KEYS if self.target.get(key) != source.get(key)} <= rejected, feed
+            target = self.target
+            assert {key for key in KEYS if target.get(key) != source.get(key)} <= rejected, feed
             assert not rejected or "rejected" in feed.why
 
     def work(self, jobs, seconds):
@@ -257,6 +259,79 @@ class World:
     def differing(self):
         dead = {(job.kwargs["shop"], job.kwargs["sku"]) for job in self.app.jobs(state="dead")}
         return {key for key in KEYS if self.target.get(key) != self.source.get(key)} - dead - self.rejected
+
+
+class TableWorld(World):
+    """The feed owns one supplier's records, apart from their `note`. It must change nothing else."""
+
+    SCHEMA = """
+        CREATE TYPE grade AS ENUM ('low', 'fair', 'high');
+        CREATE TABLE items (
+            supplier text, shop text, sku int, grade grade NOT NULL, stock int, note text, UNIQUE (supplier, shop, sku)
+        );
+        INSERT INTO items SELECT 'other', 'east', sku, 'fair', 9, 'theirs' FROM generate_series(0, 14) sku;
+        INSERT INTO items VALUES ('acme', 'east', NULL, 'fair', 9, 'no key')
+    """
+    OTHERS = "SELECT *, xmin::text FROM items WHERE supplier <> 'acme' OR sku IS NULL ORDER BY supplier, sku"
+
+    def __init__(self, seed, folder, url, connection):
+        self.url, self.sql = url, connection.execute
+        super().__init__(seed, folder)
+        self.options = {"key": "shop,sku", "on_removed": self.handler.delete.name, "format": self.format}
+        self.sql(self.SCHEMA)
+        self.others = self.sql(self.OTHERS).fetchall()
+        #: The keys that every file has listed since the application gave their records a note.
+        self.noted = set()
+
+    def register(self):
+        table = tables.register(self.app, "items", self.url, key="shop,sku", where={"supplier": "acme"})
+        return {"save": table, "save_many": table}
+
+    @property
+    def target(self):
+        query = "SELECT shop, sku, grade FROM items WHERE supplier = 'acme' AND sku IS NOT NULL"
+        return {(shop, sku): grade for shop, sku, grade in self.sql(query)}
+
+    @target.setter
+    def target(self, value):
+        assert value == {}
+
+    def failing(self, writing):
+        """A worker's transaction can be refused, meet an outage, or lose the reply to its commit."""
+
+        @contextmanager
+        def write(*args):
+            self.calls += 1
+            fails = self.chance(self.failure_rate)
+            if fails and self.chance(0.5):
+                raise self.rng.choice([tables.RowRefused("a trigger refuses it"), Snooze(10)])
+            with writing(*args) as parts:
+                yield parts
+            if fails:
+                raise Snooze(10)
+
+        return write
+
+    def write_file(self, rows):
+        self.noted &= self.source.keys()
+        super().write_file(rows)
+
+    def check(self, feed):
+        super().check(feed)
+        assert self.sql(self.OTHERS).fetchall() == self.others
+        assert self.noted <= set(self.sql("SELECT shop, sku FROM items WHERE note = 'mine'"))
+        if feed.state == "current":
+            query = "UPDATE items SET note = 'mine' WHERE supplier = 'acme' AND sku IS NOT NULL RETURNING shop, sku"
+            later = [self.exports[name][0] for name in self.possible_files]
+            self.noted = {key for key in self.sql(query) if all(key in source for source in later)}
+
+    def run_import(self, max_removed="90%", **options):
+        """The operator accepts the removals that a table's feed doubts."""
+        try:
+            super().run_import(max_removed, **options)
+        except ImportRefused:
+            self.app.accept_feed(self.name)
+            super().run_import(max_removed, **options)
 
 
 class Parent(World):
@@ -429,3 +504,25 @@ def test_target_equals_the_latest_file_once_the_jobs_have_ended(seed, tmp_path, 
         assert [feed.state for feed in world.app.feeds()] == ["current"]
     assert world.states["running"] > 0
     assert world.states["incomplete"] > 0
+
+
+@pytest.mark.parametrize("seed", asked_seeds("0-1"))
+def test_table_equals_the_file_whenever_its_feed_is_current(seed, tmp_path, postgres, monkeypatch):
+    import psycopg
+
+    from batchq.tables.database import Database
+
+    with psycopg.connect(postgres.url.replace("+psycopg", ""), autocommit=True) as connection:
+        world = TableWorld(seed, tmp_path, postgres.url, connection)
+        world.app.registry.replace(world.handler.name, batch=8)
+        monkeypatch.setattr(Database, "_writing", world.failing(Database._writing))
+        with world.app.testing() as jobs:
+            for _ in range(TABLE_NIGHTS):
+                world.night(jobs)
+            world.failure_rate = 0
+            world.export(is_clean=True)
+            world.run_import()
+            world.work(jobs, 60)
+            assert [feed.state for feed in world.app.feeds()] == ["current"]
+            assert world.target == world.source
+    assert world.states["running"] > 0
