@@ -8,7 +8,7 @@ from typing import Any
 from batchq.core.util.scalars import plain_value
 from batchq.errors import ConfigError
 from batchq.tables.models.django import of_django
-from batchq.tables.models.model import Model, unsupported
+from batchq.tables.models.model import NEEDS_RECORD, Model, unsupported
 from batchq.tables.models.sqlalchemy import of_sqlalchemy
 from batchq.tables.urls import checked_url
 
@@ -25,7 +25,8 @@ def model_of(table: Any, url: Any, key: str | Sequence[str], where: Mapping[str,
     names = key.split(",") if isinstance(key, str) else key
     model.key = [attributes.get(name, name) for name in map(str.strip, names)]
     if where is not None:
-        model.where = dict(_stored_where(model, attributes.get(name, name), value) for name, value in where.items())
+        by_column = {attributes.get(name, name): value for name, value in where.items()}
+        model.where = {name: _stored_where(model, name, value) for name, value in by_column.items()}
     return model
 
 
@@ -40,9 +41,27 @@ def _of_table(table: Any, url: str) -> Model:
     raise ConfigError(f"tables.register: expected a model, or a table's name as SQL spells it, found {table!r:.100}")
 
 
-def _stored_where(model: Model, name: str, value: object) -> tuple[str, object]:
-    if name in model.withheld and value is not None:
-        raise unsupported(model.name, f"the column {name}, which {model.withheld[name]}, so where= cannot name it")
-    if name in model.writers and value is not None:
-        value = model.writers[name](value)
-    return name, plain_value(value.value if isinstance(value, Enum) else getattr(value, "obj", value))
+def _stored_where(model: Model, name: str, value: object) -> object:
+    """Return a value of `where` as the model would store it. NULL needs no conversion."""
+    if value is None:
+        return None
+    reason = model.withheld.get(name)
+    if name in model.pre_saves and not model.pre_saves[name](value, True):
+        reason = NEEDS_RECORD
+    if reason:
+        raise unsupported(model.name, f"the column {name}, which {reason}, so where= cannot name it")
+    write = model.writers.get(name, lambda given: given)
+    try:
+        stored, again = _unwrapped(write(value)), _unwrapped(write(value))
+    except Exception as error:
+        raise ConfigError(f"tables.register: where=: the type of the column {name} raised {error!r:.200}.") from error
+    if stored != again:
+        raise unsupported(model.name, f"the column {name}, whose type salts its values, so where= cannot name it")
+    return stored
+
+
+def _unwrapped(value: object) -> object:
+    if isinstance(value, Enum):
+        value = value.value
+    # psycopg's wrappers for JSON and bytes keep their value in `obj`.
+    return plain_value(getattr(value, "obj", value))

@@ -1,15 +1,17 @@
 """Reads the fields of a Django model."""
 
-from functools import partial
+from functools import cache, partial
 from inspect import getattr_static
 from types import SimpleNamespace
 from typing import Any
 
 from batchq.tables.django_database import database_of, django_connection, generic_referrers
+from batchq.tables.models.django_hooks import assigned, pre_save_keeps, pre_save_notes_time
 from batchq.tables.models.model import (
     IN_SQL,
     IS_PASSWORD,
     NEEDS_RECORD,
+    Choices,
     Default,
     Model,
     has_property,
@@ -18,6 +20,7 @@ from batchq.tables.models.model import (
 )
 
 _CONVERSIONS = frozenset({"to_python", "get_prep_value", "get_db_prep_value", "get_db_prep_save"})
+_IS_PARENT = "is the parent in a tree, whose other columns only the model's save() keeps"
 
 
 def of_django(table: Any, url: str) -> Model:
@@ -30,13 +33,16 @@ def of_django(table: Any, url: str) -> Model:
     model.referrers = partial(generic_referrers, meta)
     if not url:
         model.connect = partial(django_connection, table)
-    is_tree = any(map(_is_position, meta.concrete_fields))
-    for one in meta.concrete_fields:
-        _add_django_field(model, one)
-        if has_property(table, one.name, one.column):
-            model.withheld[one.column] = NEEDS_RECORD
-        if one.remote_field and one.remote_field.model is one.model and (is_tree or _added_names(one)):
-            model.withheld[one.column] = "is the parent in a tree, whose other columns only the model's save() keeps"
+    for field in meta.concrete_fields:
+        model.attributes |= {field.name: field.column, field.attname: field.column}
+        _add_conversion(model, field)
+        _add_choices(model, field)
+        _add_saving(model, field)
+        if has_property(table, field.name, field.column):
+            model.withheld[field.column] = NEEDS_RECORD
+    # A tree that stores its nodes' positions declares its parent here.
+    if (tree := getattr(table, "_mptt_meta", None)) and tree.parent_attr in model.attributes:
+        model.withheld[model.attributes[tree.parent_attr]] = _IS_PARENT
     # Importing AbstractBaseUser would need the auth app.
     if hasattr(table, "set_unusable_password") and "password" in model.attributes:
         from django.contrib.auth.hashers import make_password
@@ -46,90 +52,128 @@ def of_django(table: Any, url: str) -> Model:
     return model
 
 
-def _is_position(one: Any) -> bool:
-    """A tree's positions are required numbers that repeat, and that no form sets."""
-    return "Integer" in one.get_internal_type() and not (one.editable or one.null or one.unique or one.has_default())
+def _added_names(field: Any) -> set[str]:
+    """Return what the field's classes add to Django's."""
+    classes = [kind for kind in type(field).__mro__[:-1] if not kind.__module__.startswith("django.")]
+    return {name for kind in classes for name in vars(kind)}
 
 
-def _add_django_field(model: Model, one: Any) -> None:
-    from django.utils.text import slugify
-
-    column, added, item = one.column, _added_names(one), getattr(one, "base_field", one)
-    model.attributes |= {one.name: column, one.attname: column}
-    model.writers[column] = partial(_written, one, descriptor := _own_descriptor(one))
-    if descriptor or _CONVERSIONS & (added | _added_names(item)):
-        model.converters[column] = model.writers[column]
-    is_plain = one.get_internal_type().endswith(("CharField", "SlugField", "TextField", "IntegerField"))
-    if is_plain and one.choices and isinstance(one.choices, list) and column not in model.converters:
-        blank = [""] if one.blank else []
-        model.choices[column] = frozenset([*blank, *(str(value) for value, _ in one.flatchoices)])
-    elif item.choices:
-        model.late_choices[column] = partial(_choices, item)
-    if "pre_save" in added and not _keeps_its_value(one):
-        model.computed.add(column)
-        if one.get_internal_type() == "SlugField":
-            model.converters[column] = lambda cell: model.writers[column](slugify(cell, allow_unicode=True))
-        else:
-            model.withheld[column] = NEEDS_RECORD
-    elif added & {"get_placeholder", "get_placeholder_sql"}:
-        model.withheld[column] = IN_SQL
-        model.computed.update([column] if one.has_default() or not one.null else ())
-    else:
-        _add_django_default(model, one)
+def _with_elements(field: Any) -> list[Any]:
+    """Return a field, and those of its elements if it is an array."""
+    return [field, *_with_elements(field.base_field)] if hasattr(field, "base_field") else [field]
 
 
-def _keeps_its_value(one: Any) -> bool:
-    """Whether a `pre_save` can be skipped, because it only notes the time, or converts one of the field's choices."""
-    from django.utils.timezone import now
-
-    if hasattr(one, "auto_now"):
-        return bool(one.auto_now or one.auto_now_add or one.default in (now, None))
-    return one.choices is not None and "get_prep_value" in _added_names(one)
+# -- conversions
 
 
-def _add_django_default(model: Model, one: Any) -> None:
-    from django.utils.timezone import now
+def _add_conversion(model: Model, field: Any) -> None:
+    descriptor = _own_descriptor(field)
 
-    column, is_blank = one.column, one.blank and not one.has_default() and one.get_default() in ("", b"")
-    if hasattr(one.default, "resolve_expression"):
-        raise unsupported(model.name, f"an expression as the default of {one.name}, instead of its db_default")
-    if getattr(one, "auto_now", False) or getattr(one, "auto_now_add", False):
-        model.on_insert[column] = Default(partial(one.pre_save, SimpleNamespace(), True))
-        if one.auto_now:
-            model.on_update[column] = model.on_insert[column]
-    elif one.default is now and {"pre_save", "get_default"} <= _added_names(one):
-        # A time of modification keeps its first default, by which its `pre_save` knows that no time was assigned.
-        model.on_insert[column] = model.on_update[column] = Default(now)
-    elif one.has_default() or is_blank:
-        model.on_insert[column] = python_default(
-            model.writers[column], one.get_default, "" if is_blank else one.default
-        )
+    def write(value: Any) -> Any:
+        if descriptor and value is not None:
+            value = assigned(field, descriptor, value)
+        return field.get_db_prep_save(value, _postgresql(field.model))
+
+    model.writers[field.column] = write
+    if descriptor or any(_CONVERSIONS & _added_names(one) for one in _with_elements(field)):
+        model.converters[field.column] = write
 
 
-def _added_names(one: Any) -> set[str]:
-    return {name for kind in type(one).__mro__[:-1] if not kind.__module__.startswith("django.") for name in vars(kind)}
-
-
-def _own_descriptor(one: Any) -> Any:
-    """Return the field's own code for an assignment, or None. That of a decimal only adds its unit or currency."""
-    descriptor = getattr_static(one.model, one.attname, None)
+def _own_descriptor(field: Any) -> Any:
+    """Return the code that the field's class runs for an assignment, or None."""
+    if _added_names(field).isdisjoint({"descriptor_class", "contribute_to_class"}):
+        return None
+    descriptor = getattr_static(field.model, field.attname, None)
     # A tracker of changes wraps it.
     descriptor = getattr(descriptor, "descriptor", descriptor)
-    is_own = hasattr(descriptor, "__set__") and not descriptor.__set__.__module__.startswith("django.")
-    may_convert = _added_names(one) & {"descriptor_class", "contribute_to_class"} and not hasattr(one, "decimal_places")
-    return descriptor if is_own and may_convert else None
-
-
-def _written(one: Any, descriptor: Any, value: Any) -> Any:
-    if descriptor and value:
-        # This fails if the descriptor reads or sets any other attribute.
-        descriptor.__set__(holder := SimpleNamespace(), value)
-        [value] = vars(holder).values()
-    return one.get_db_prep_save(value, database_of(one.model))
-
-
-def _choices(one: Any) -> list[Any] | None:
-    """A field that stores several choices as one text has no flat ones."""
-    if (flat := one.flatchoices) is None:
+    if not hasattr(descriptor, "__set__") or descriptor.__set__.__module__.startswith("django."):
         return None
-    return [one.get_prep_value(value) for value, _ in flat if value not in (None, "")] + [""] * one.blank
+    return descriptor
+
+
+@cache
+def _postgresql(table: Any) -> Any:
+    """Return the backend for which values are converted. With `url`, the project's own can be another database."""
+    from django.db.utils import ConnectionHandler
+
+    database = database_of(table)
+    if database.vendor == "postgresql":
+        return database
+    return ConnectionHandler({"default": {"ENGINE": "django.db.backends.postgresql"}})["default"]
+
+
+# -- choices
+
+
+def _add_choices(model: Model, field: Any) -> None:
+    if not any(one.choices for one in _with_elements(field)):
+        return
+    is_plain = field.get_internal_type().endswith(("CharField", "SlugField", "TextField", "IntegerField"))
+    if is_plain and isinstance(field.choices, list) and field.column not in model.converters:
+        model.choices[field.column] = frozenset(map(str, _choices(field).values))
+    else:
+        model.late_choices[field.column] = partial(_choices, field)
+
+
+def _choices(field: Any) -> Choices:
+    from django.utils.choices import flatten_choices
+
+    values = []
+    for one in _with_elements(field):
+        values += [one.get_prep_value(value) for value, _ in flatten_choices(one.choices) if value not in (None, "")]
+        if one.blank and one.choices:
+            values.append("")
+    return Choices(values, field.to_python)
+
+
+# -- defaults and pre_save
+
+
+def _add_saving(model: Model, field: Any) -> None:
+    from django.utils.timezone import now
+
+    column, added = field.column, _added_names(field)
+    if hasattr(field.default, "resolve_expression"):
+        raise unsupported(model.name, f"an expression as the default of {field.name}, instead of its db_default")
+    if added & {"get_placeholder", "get_placeholder_sql"}:
+        model.withheld[column] = IN_SQL
+        if field.has_default() or not field.null:
+            model.computed[column] = lambda: True
+    elif getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False):
+        model.on_insert[column] = Default(partial(field.pre_save, SimpleNamespace(), True))
+        if field.auto_now:
+            model.on_update[column] = model.on_insert[column]
+    elif "pre_save" not in added:
+        _add_default(model, field)
+    elif _acts_as_auto_now(field):
+        model.on_insert[column] = model.on_update[column] = Default(now)
+    elif field.get_internal_type() == "SlugField":
+        # Its `pre_save` would compare the slug with those of other records, which is left to a unique index.
+        model.pre_saves[column] = lambda value, _: _is_slug(value)
+        model.computed[column] = lambda: True
+    else:
+        _add_default(model, field)
+        model.pre_saves[column] = partial(pre_save_keeps, field)
+        model.computed[column] = lambda: not pre_save_keeps(field, field.get_default(), True)
+
+
+def _add_default(model: Model, field: Any) -> None:
+    write = model.writers[field.column]
+    if field.has_default():
+        model.on_insert[field.column] = python_default(write, field.get_default, field.default)
+    elif field.blank and field.get_default() in ("", b""):
+        model.on_insert[field.column] = python_default(write, field.get_default, "")
+
+
+def _acts_as_auto_now(field: Any) -> bool:
+    from django.utils.timezone import now
+
+    if field.get_internal_type() != "DateTimeField" or not pre_save_notes_time(field, is_new=False):
+        return False
+    return field.default is now or pre_save_notes_time(field, is_new=True)
+
+
+def _is_slug(value: str | None) -> bool:
+    from django.utils.text import slugify
+
+    return bool(value) and value == slugify(value, allow_unicode=True)

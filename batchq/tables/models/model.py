@@ -19,8 +19,15 @@ class Default(NamedTuple):
     """An SQL expression, or a function that is called for each row, and returns a value for psycopg."""
 
     source: str | Callable[[], object]
+    #: Whether it is empty text.
     is_blank: bool = False
     is_constant: bool = False
+
+
+class Choices(NamedTuple):
+    values: list[Any]
+    #: Returns a list for a cell that has several choices.
+    parse: Convert = lambda cell: cell
 
 
 @dataclass
@@ -46,13 +53,16 @@ class Model:
     withheld: dict[str, str] = field(default_factory=dict)
     #: The columns that the model fills from a sequence of its own.
     numbered: set[str] = field(default_factory=set)
-    #: Each converts one of the application's values for psycopg. None of them needs an instance of the model.
+    #: Each converts one of the application's values for psycopg, without an instance of the model.
     writers: dict[str, Convert] = field(default_factory=dict)
-    #: Those of them that may change a cell, and the choices that only a worker can list.
+    #: The writers that may change a cell.
     converters: dict[str, Convert] = field(default_factory=dict)
-    late_choices: dict[str, Callable[[], list[Any] | None]] = field(default_factory=dict)
-    #: A new record needs these columns from its row, because only an instance could fill them in.
-    computed: set[str] = field(default_factory=set)
+    #: Each tells whether a field's own `pre_save` can be skipped, given a cell and whether its record is new.
+    pre_saves: dict[str, Callable[[Any, bool], bool]] = field(default_factory=dict)
+    #: Each tells whether a new record needs this column from its row, because only an instance could fill it in.
+    computed: dict[str, Callable[[], bool]] = field(default_factory=dict)
+    #: The choices that only a worker can list or check.
+    late_choices: dict[str, Callable[[], Choices]] = field(default_factory=dict)
     #: Returns SQL like that of `_CASCADES` in `removals`, for each relation that has no foreign key.
     referrers: Callable[[], Iterable[str]] = tuple
     #: The only values that the application can read, as text.
@@ -69,6 +79,8 @@ def unsupported(name: str, what: str) -> ConfigError:
 
 
 def python_default(write: Convert, get: Callable[[], object], declared: object) -> Default:
+    """`declared` is the default as the model has it, and `get` returns its value."""
     if callable(declared):
         return Default(lambda: write(get()))
-    return Default(cache(lambda: write(get())), is_blank=isinstance(declared, str) and not declared, is_constant=True)
+    is_blank = isinstance(declared, str) and not declared
+    return Default(cache(lambda: write(get())), is_blank, is_constant=True)
