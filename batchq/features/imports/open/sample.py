@@ -52,7 +52,7 @@ class Sample:
             if isinstance(row, Row):
                 cells = row.value.values() if isinstance(row.value, dict) else row.value
                 for column, cell in zip(self.columns or self.numbers, cells, strict=False):
-                    if type(cell) is str and _ZERO_PADDED.fullmatch(cell):
+                    if type(cell) is str and cell.startswith("0") and _ZERO_PADDED.fullmatch(cell):
                         found.setdefault(column, len(cell))
         return found
 
