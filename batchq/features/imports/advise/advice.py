@@ -117,7 +117,7 @@ class Advice:
                 continue
             if input_.layout is not None:
                 what = "missing values" if is_missing else "other spellings"
-                remedy = "choose a key that every row has" if is_missing else "give the table's column the type text"
+                remedy = "choose a key that every row has" if is_missing else "write a handler that converts them"
             elif is_missing:
                 what, remedy = "missing values", self._remedy_for_missing(input_.types, converters.kinds[column].name)
             else:
