@@ -8,7 +8,7 @@ from batchq.core.formats.states import State
 from batchq.core.util.durations import DAY
 from batchq.core.util.text import plural
 from batchq.dashboard.context import Context
-from batchq.dashboard.pages.limits import require_limiter, show_limiter
+from batchq.dashboard.pages.limits import find_limiter, show_limiter
 from batchq.dashboard.rendering import clean
 from batchq.dashboard.results import ActionResult, ConfirmationPrompt
 from batchq.errors import ConfigError
@@ -43,7 +43,9 @@ def resend_dead(context: Context) -> ActionResult | ConfirmationPrompt:
 
 def resend_endpoint(context: Context) -> ActionResult | ConfirmationPrompt:
     """Send the deliveries that wait, and those that died in the day before the question."""
-    limiter, registry = require_limiter(context), context.app.registry
+    limiter, registry = find_limiter(context), context.app.registry
+    if limiter is None:
+        return ActionResult("No webhook is waiting here any more, so nothing was resent.", changed=False)
     if not resending.delivery_handlers(registry, limiter.gate.name):
         raise ConfigError(_NEEDS_APP)
     from batchq.webhooks import deliveries

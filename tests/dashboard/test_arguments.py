@@ -157,7 +157,7 @@ def test_a_parked_job_shows_each_value_under_the_name_that_it_was_sent_with(app,
     app.job(name="bill")(second)
     jobs.run_pending()
     page = f"/job?id={ref.id}"
-    assert "unexpected keyword argument 'memo'" in client.send_form(page).text
+    assert "has no parameter 'memo'" in client.send_form(page).text
     assert client.send_form(page, kwargs="").is_success
     jobs.run_pending()
     assert repr(calls) == repr([(7, Decimal(0), Decimal("2.50"))])

@@ -153,6 +153,17 @@ def test_edit_that_would_show_a_renamed_password_is_refused(app, client):
         assert SECRET not in client.html(PAGE)
 
 
+def test_keyword_that_the_handler_has_lost_marks_its_field(app, client):
+    with app.testing() as jobs:
+        app.job(name="sync")(lambda user: None).options(job_id="one").enqueue(user="ann")
+        app.registry.clear()
+        app.job(name="sync")(lambda login: None)
+        jobs.run_pending()
+        errors = client.send_form(PAGE, login="ann").json()["errors"]
+        assert "empty this field" in errors["kwargs"]
+        assert client.send_form(PAGE, login="ann", kwargs="").is_success
+
+
 @pytest.mark.parametrize("by_name", [True, False])
 def test_password_that_equals_the_users_name_can_be_changed(app, client, by_name):
     calls = []

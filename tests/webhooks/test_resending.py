@@ -152,6 +152,15 @@ def test_row_with_a_closed_circuit_resends_the_retries_and_a_days_dead_deliverie
     assert sorted(sent_events(harness, network)) == ["a", "b", "dead"]
 
 
+def test_resend_says_that_nothing_waits_if_the_circuit_has_closed_before_the_answer(app, harness, network):
+    have_outage(Customers(app, **OPTIONS), harness, network, URL, {"a": 503, "b": 503})
+    with connect(app) as client:
+        url = client.action("/limits", "Resend")
+        question = client.ask(url)
+        harness.run_for("2d")
+        assert "No webhook is waiting" in client.ask(url, **question["params"])["message"]
+
+
 def test_row_of_an_endpoint_whose_key_looks_like_an_address_resends_by_that_key(app, harness, network):
     have_outage(Customers(app, **OPTIONS, key=webhooks.host_of), harness, network, URL)
     with connect(app) as client:

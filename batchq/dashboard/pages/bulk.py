@@ -10,6 +10,7 @@ from batchq.core.reporting.masking import MASK, has_masked_keys, is_secret_name,
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
+from batchq.dashboard.pages.table_problems import table_problems
 from batchq.errors import QueueUnavailable
 from batchq.features.feeds.record import FeedRecord, read_records
 from batchq.features.feeds.status import FeedInfo, describe
@@ -74,6 +75,7 @@ def imports(context: Context) -> Values:
         limit = context.number("skip") + PAGE_SIZE + 1
         found = context.each_queue(lambda queue: list_imports(context.store, [queue], limit))
         values = context.paged(sorted(chain(*found.values()), key=lambda one: -one.began_ms))
+        values["_table_problems"] = table_problems(context, values["rows"])
         return values | {"_troubled_feeds": _troubled_feeds(context, values["rows"])}
     one, can_download = require_import(context), context.redactor.hook is None
 
@@ -96,6 +98,7 @@ def imports(context: Context) -> Values:
         "_max_columns": MAX_COLUMNS,
         "first_keys": one.record.first_keys if can_download else None,
         "_feed_id": _feed_id(one),
+        "_table_problems": table_problems(context, [one]),
         "_troubled_feeds": _troubled_feeds(context, [one]),
     }
 

@@ -41,7 +41,7 @@ def is_respelled(digests_path: str, difference: Difference, rows: Callable[[], I
     if not missing:
         return False
     wanted = {checksum for checksums in missing for checksum in checksums}
-    found = set()
+    found: set[int] = set()
     for position, row in enumerate(rows()):
         # The rest of a long file is read only if it may be a sorted copy.
         if position > difference.FIRST_ROWS and not found:
@@ -61,7 +61,7 @@ def _read_spellings(digests_path: str) -> dict[bytes, list[int]]:
 
 
 def _cells_without_spelling(row: Row) -> list[object]:
-    cells = row.value
+    cells: Any = row.value
     if isinstance(cells, dict):
         cells = cells.values()
     elif not isinstance(cells, list):
