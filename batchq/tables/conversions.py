@@ -9,6 +9,7 @@ from typing import Any
 
 from psycopg import Cursor, adapters, pq
 
+from batchq.core.handlers.tables import RowRefused
 from batchq.core.util.json import orjson
 from batchq.tables.columns import Column, as_text, to_json
 from batchq.tables.layout import Layout, Row
@@ -36,6 +37,8 @@ class Objections:
         self._cursor = cursor
         self._choices = cache(lambda name: model.late_choices[name]())
         self._is_computed = cache(lambda name: model.computed[name]())
+        #: Texts such as countries repeat.
+        self._text_objection = cache(self._objection)
 
     def find(self, names: Collection[str], rows: dict[int, Row], *, are_cells: bool) -> dict[int, str]:
         """Find the rows with a new or changed cell that the model would not store, or without one that it needs."""
@@ -53,10 +56,13 @@ class Objections:
         for index, is_new, *cells in self._read(given, rows, are_cells=are_cells):
             if is_new and lacking:
                 refused[index] = f"column {lacking[0]}: {_IS_COMPUTED}"
-            for column, (cell, differs) in zip(given.values(), batched(cells, 2, strict=True), strict=True):
+            for parameter, (cell, differs) in zip(given, batched(cells, 2, strict=True), strict=True):
                 # A stored hash would not survive its conversion, but a row may repeat it.
-                if (is_new or differs) and (why := self._objection(column, cell, is_new=is_new)):
-                    refused[index] = f"column {column.name}: {why}"
+                if not (is_new or differs):
+                    continue
+                judge = self._text_objection if type(cell) is str else self._objection
+                if why := judge(parameter, cell, is_new=is_new):
+                    refused[index] = f"column {given[parameter].name}: {why}"
         return refused
 
     def _read(self, given: dict[str, Column], rows: dict[int, Row], *, are_cells: bool) -> list[Any]:
@@ -75,8 +81,9 @@ class Objections:
         data = to_json([{name: row[name] for name in columns} | {"#": index} for index, row in rows.items()])
         return self._cursor.execute(query, [data]).fetchall()
 
-    def _objection(self, column: Column, cell: Any, *, is_new: bool) -> str:
+    def _objection(self, parameter: str, cell: Any, *, is_new: bool) -> str:
         """Return why the model would not store a cell, or "". A converted cell would differ in each later import."""
+        column = self._layout.columns[parameter]
         model, name = self._model, column.name
         if cell is None and is_new and column.takes_default:
             return _IS_COMPUTED if name in model.computed and self._is_computed(name) else ""
@@ -89,6 +96,8 @@ class Objections:
         try:
             if name in model.converters and not _is_same(column, model.converters[name](cell), cell):
                 return _IS_CONVERTED
+        except RowRefused as error:
+            return str(error)
         except Exception as error:  # noqa: BLE001 - the type's code may raise anything
             return f"its type raised {error!r:.200}. Correct the cell, or write a batch handler"
         return ""

@@ -7,15 +7,16 @@ from copy import deepcopy
 from datetime import timedelta
 from typing import Any, Never
 
+from batchq.core.handlers.tables import RowRefused
 from batchq.tables.django_database import database_of
 
 
-class NeedsInstance(Exception):
+class _NeedsInstance(Exception):
     """It is no AttributeError, so that a default in `getattr` does not hide it."""
 
 
 def _refuse(*_: object) -> Never:
-    raise NeedsInstance("the field's code needs an instance of the model")
+    raise _NeedsInstance("the field's code needs an instance of the model")
 
 
 class _Unknown:
@@ -41,16 +42,18 @@ class _UnchangedRecord:
 
 
 def assigned(field: Any, descriptor: Any, value: Any) -> Any:
-    """Return the value that a record would have after an assignment. Raises if that needs other attributes."""
+    """Return the value that a record would have after an assignment. Raises RowRefused if that needs an instance."""
     record = _Record()
     try:
         descriptor.__set__(record, value)
-        [value] = vars(record).values()
-    except KeyError, ValueError, NeedsInstance:
-        # An amount of money also looks at its currency, which has a column of its own.
-        if field.get_internal_type() != "DecimalField":
-            _refuse()
-    return value
+    except KeyError, _NeedsInstance:
+        vars(record).clear()
+    if len(vars(record)) == 1:
+        return vars(record).popitem()[1]
+    # An amount of money also looks at its currency, which has a column of its own.
+    if field.get_internal_type() == "DecimalField":
+        return value
+    raise RowRefused(f"the field {field.name} needs an instance of the model to take a value. Write a batch handler")
 
 
 def pre_save_keeps(field: Any, value: Any, is_new: bool) -> bool:
@@ -74,7 +77,7 @@ def pre_save_notes_time(field: Any, *, is_new: bool) -> bool:
 
 
 def _pre_saved(field: Any, value: Any, *, is_new: bool) -> Any:
-    """Raises if `pre_save` uses another attribute, or runs a query, which might take a number from a counter."""
+    """Call `pre_save`. Raise if it uses another attribute, or runs a query, which might advance a counter."""
     record = _UnchangedRecord() if field.get_internal_type() == "DateTimeField" else _Record()
     setattr(record, field.attname, deepcopy(value))
     database = database_of(field.model)

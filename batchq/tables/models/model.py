@@ -70,7 +70,7 @@ class Model:
 
 
 def has_property(table: Any, attribute: str, column: str) -> bool:
-    """A property such as `password` can hide the attribute `_password`."""
+    """Whether a property hides a column, as `password` hides the attribute `_password`."""
     return any(hasattr(getattr_static(table, name, None), "fset") for name in (column, attribute.lstrip("_")))
 
 
@@ -79,7 +79,7 @@ def unsupported(name: str, what: str) -> ConfigError:
 
 
 def python_default(write: Convert, get: Callable[[], object], declared: object) -> Default:
-    """`declared` is the default as the model has it, and `get` returns its value."""
+    """Return the converted default for one that a model has `declared`, and whose value `get` returns."""
     if callable(declared):
         return Default(lambda: write(get()))
     is_blank = isinstance(declared, str) and not declared

@@ -66,7 +66,7 @@ def _keeps_value(listener: Any) -> bool:
 
 
 def _add_constructors_default(model: Model, given: Any, name: str) -> None:
-    """A dataclass or a pydantic model can have a default that its column lacks."""
+    """Add the default of a dataclass or a pydantic model, which its column may lack."""
     fields = getattr(given, "__dataclass_fields__", None) or getattr(given, "model_fields", {})
     if name not in fields:
         return
@@ -112,7 +112,7 @@ def _is_custom(kind: Any) -> bool:
 
 
 def _converted(read: Any, write: Convert, cell: Any) -> Any:
-    """A cell may stand for a member of an Enum. Any other object that is read from it could wrap a hash, or cents."""
+    """Convert a cell, or the member of an Enum that it names. Any other object could wrap a hash, or cents."""
     with suppress(Exception):
         if isinstance(member := read(cell), Enum):
             cell = member
