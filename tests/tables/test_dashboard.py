@@ -38,3 +38,12 @@ def test_unknown_column_is_refused_with_the_tables_columns(shop):
         text = client.text(f"/feeds?id={feed.status().id}")
     assert "Unknown columns: storeys. Missing columns: none. The table's columns: code, floors." in text
     assert "keyword argument" not in text
+
+
+def test_reasons_have_the_column_of_an_overflow_and_the_hint_of_a_trigger(shop):
+    shop.sql("""CREATE TABLE orders (number int PRIMARY KEY, total numeric(8,2));
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
+            $$BEGIN IF NEW.number = 13 THEN RAISE 'unlucky' USING HINT = 'Use 14.'; END IF; RETURN NEW; END$$;
+        CREATE TRIGGER refuse BEFORE INSERT ON orders FOR EACH ROW EXECUTE FUNCTION refuse()""")
+    reasons = shop.load("orders", "number,total\n1,9999999.00\n2,999999.99\n13,0\n")
+    assert reasons == {2: "column total: 9999999.00 is too large for numeric(8,2)", 4: "RowRefused: unlucky. Use 14."}
