@@ -33,8 +33,10 @@ def connected(model: Model, *, keeps: bool) -> Iterator[psycopg.Connection[Any]]
         with _closed_after_outage(model.connect()) as connection:
             yield connection
         return
-    idle = _IDLE.get() if keeps else {}
-    connection = idle.pop(model.url, None) or _connect(model.url)
+    idle: dict[str, psycopg.Connection[Any]] = _IDLE.get() if keeps else {}
+    connection = idle.pop(model.url, None)
+    if connection is None:
+        connection = _connect(model.url)
     try:
         with _closed_after_outage(connection):
             yield connection
