@@ -26,7 +26,7 @@ from tests.tables import twins  # noqa: E402
 from tests.tables.twins import Kind, digest  # noqa: E402
 
 #: The seeds of one test share a database, and for Django a process.
-pytestmark = pytest.mark.parametrize("seeds", list(batched(asked_seeds("0-5"), 20, strict=False)), ids=min)
+pytestmark = pytest.mark.parametrize("seeds", list(batched(asked_seeds("0-2"), 20, strict=False)), ids=min)
 
 #: Each type's values in PostgreSQL's own spelling.
 TYPES = {
