@@ -30,13 +30,11 @@ def is_outage(error: Exception) -> bool:
 def connected(model: Model, *, keeps: bool) -> Iterator[psycopg.Connection[Any]]:
     """Lend the application's connection, or one of ours. With `keeps`, that stays open for the next call."""
     if model.connect is not None:
-        with _closed_after_outage(model.connect()) as connection:
-            yield connection
+        with _closed_after_outage(model.connect()) as applications:
+            yield applications
         return
-    idle: dict[str, psycopg.Connection[Any]] = _IDLE.get() if keeps else {}
-    connection = idle.pop(model.url, None)
-    if connection is None:
-        connection = _connect(model.url)
+    idle = _IDLE.get() if keeps else {}
+    connection = idle.pop(model.url, None) or _connect(model.url)
     try:
         with _closed_after_outage(connection):
             yield connection
