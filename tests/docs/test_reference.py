@@ -19,6 +19,10 @@ def page(name):
     return (DOCS / "reference" / name).read_text("utf-8")
 
 
+def api_text():
+    return "".join(path.read_text("utf-8") for path in sorted((DOCS / "reference" / "api").glob("*.md")))
+
+
 @pytest.fixture
 def generator():
     if importlib.util.find_spec("griffe") is None:
@@ -46,18 +50,26 @@ print(commands_page() + settings_page(), end="")
     assert done.stdout == generator.commands_page() + generator.settings_page()
 
 
-def test_api_page_has_every_public_name():
-    missing = set(batchq.__all__) - {"__version__", *re.findall(r"^### (\w+)$", page("api.md"), re.M)}
+def test_api_pages_have_every_public_name():
+    missing = set(batchq.__all__) - {"__version__", *re.findall(r"^## (\w+)$", api_text(), re.M)}
     assert not missing, "Add these names to docs/tools/reference/api_outline.py, and run `make reference`."
 
 
-def test_api_page_shows_signatures_inherited_methods_and_field_comments():
-    text = page("api.md")
+def test_api_pages_show_signatures_inherited_methods_and_field_comments():
+    text = api_text()
     assert "def enqueue_at(at: datetime, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]" in text
-    assert "#### App.save_schedule\n" in text
+    assert "\n## App.save_schedule\n" in text
     assert "The async form is `asave_schedule`." in text
     assert "- `attempt` (`int`): The attempt number" in text
     assert "build_deferred" not in text
+
+
+def test_each_method_is_described_once_on_the_page_of_its_subject():
+    methods = re.findall(r"^##+ (\w+\.\w+)$", api_text(), re.M)
+    assert len(methods) == len(set(methods))
+    assert "\n## App.schedule\n" in page("api/schedules.md")
+    assert "\n### App.never_create_spool\n" in page("api/app.md")
+    assert re.findall(r"^##+ (\w+\.\w+)$", page("api/jobs.md"), re.M)[:2] == ["App.job", "Call.enqueue"]
 
 
 def test_settings_page_has_every_setting():

@@ -5,7 +5,7 @@ The pages are committed, so they must not depend on the machine, the terminal or
 
 from pathlib import Path
 
-from docs.tools.reference.api import api_page
+from docs.tools.reference.api import api_pages
 from docs.tools.reference.commands import commands_page
 from docs.tools.reference.settings import settings_page
 
@@ -15,5 +15,5 @@ NOTICE = "<!-- Generated from the code by `make reference`. Do not edit this fil
 
 def pages() -> dict[Path, str]:
     """Return the current text of each generated page."""
-    builders = {"api.md": api_page, "cli.md": commands_page, "settings.md": settings_page}
-    return {FOLDER / name: NOTICE + build() for name, build in builders.items()}
+    texts = api_pages() | {"cli.md": commands_page(), "settings.md": settings_page()}
+    return {FOLDER / name: NOTICE + text for name, text in texts.items()}

@@ -1,36 +1,71 @@
-"""The API page. Griffe reads the source without importing it, so optional dependencies need not be installed."""
+"""The API pages. Griffe reads the source without importing it, so optional dependencies need not be installed."""
 
+import posixpath
 import re
 from collections.abc import Iterator
+from functools import cache
 from itertools import takewhile
 from pathlib import Path
 
 import griffe
 
 import batchq
-from docs.tools.reference.api_outline import INTRODUCTION, SECTIONS, Entry
-from docs.tools.reference.markdown import escape
+from docs.tools.reference.api_outline import CONVENTIONS, INTRODUCTION, SUBJECTS, Entry, Subject
+from docs.tools.reference.markdown import escape, table
 
 WIDTH = 80
 #: The assigned value or the whole docstring of an async form that needs no entry of its own.
 _ASYNC_FORM = re.compile(r"async_(?:form|iterator)\((\w+)\)|The async (?:form|version) of `(\w+)`\.")
+_LISTED = {entry.path for subject in SUBJECTS.values() for entry in subject.entries if isinstance(entry, Entry)}
 
 
-def api_page() -> str:
+def api_pages() -> dict[str, str]:
+    """Return the text of the index and of each subject's page, by their paths in docs/reference."""
     package = griffe.load("batchq", search_paths=[Path(__file__).parents[3]], allow_inspection=False)
-    sections = SECTIONS | {"Errors": [*SECTIONS["Errors"], *_unlisted_errors()]}
-    contents = "\n".join(f"- [{heading}](#{heading.lower().replace(' ', '-')})" for heading in sections)
-    parts = [INTRODUCTION, contents]
-    for heading, entries in sections.items():
-        parts.append(f"## {heading}")
-        for entry in entries:
-            parts += [entry] if isinstance(entry, str) else _describe(_target(package[entry.path]), entry)
+    errors = SUBJECTS["errors.md"]
+    subjects = SUBJECTS | {"errors.md": errors._replace(entries=[*errors.entries, *_unlisted_errors()])}
+    pages = {f"api/{name}": _subject_page(package, subject) for name, subject in subjects.items()}
+    pages["api.md"] = _index_page(pages)
+    return {path: _resolve_links(path, pages) for path in pages}
+
+
+def _subject_page(package: griffe.Object | griffe.Alias, subject: Subject) -> str:
+    parts = [f"# {subject.title}"]
+    if subject.guide:
+        parts.append(f"This page is part of the [Python API](../api.md). For examples, see the guide {subject.guide}.")
+    for entry in subject.entries:
+        parts += [entry] if isinstance(entry, str) else _describe(package, entry)
     return "\n\n".join(filter(None, parts)) + "\n"
 
 
+def _index_page(pages: dict[str, str]) -> str:
+    rows = []
+    for name, subject in SUBJECTS.items():
+        path = f"api/{name}"
+        names = re.findall(r"^## (.+)$", pages[path], re.M)
+        rows.append((f"[{subject.title}]({path})", ", ".join(f"[`{one}`]({path}#{_anchor(one)})" for one in names)))
+    return "\n\n".join([INTRODUCTION, "## Subjects", table(("Subject", "Names"), rows), CONVENTIONS]) + "\n"
+
+
+def _anchor(name: str) -> str:
+    return name.lower().replace(".", "")
+
+
+def _resolve_links(path: str, pages: dict[str, str]) -> str:
+    """Return a page's text, with each link to an anchor leading to the page that has that heading."""
+    homes = {_anchor(name): home for home, text in pages.items() for name in re.findall(r"^##+ (.+)$", text, re.M)}
+
+    def resolve(link: re.Match[str]) -> str:
+        home = homes[link[1]]
+        if home == path:
+            return link[0]
+        return f"]({posixpath.relpath(home, posixpath.dirname(path) or '.')}#{link[1]})"
+
+    return re.sub(r"\]\(#(\w+)\)", resolve, pages[path])
+
+
 def _unlisted_errors() -> list[Entry]:
-    listed = {entry.path for entries in SECTIONS.values() for entry in entries if isinstance(entry, Entry)}
-    exported = {name: getattr(batchq, name) for name in batchq.__all__ if name not in listed}
+    exported = {name: getattr(batchq, name) for name in batchq.__all__ if name not in _LISTED}
     return [Entry(name) for name, value in exported.items() if isinstance(value, type) and issubclass(value, Exception)]
 
 
@@ -38,9 +73,14 @@ def _target(found: griffe.Object | griffe.Alias) -> griffe.Object:
     return found.final_target if isinstance(found, griffe.Alias) else found
 
 
-def _describe(found: griffe.Object, entry: Entry) -> Iterator[str]:
+def _describe(package: griffe.Object | griffe.Alias, entry: Entry) -> Iterator[str]:
     """Yield the paragraphs of one entry."""
-    yield f"### {found.name}"
+    found = _target(package[entry.path])
+    if isinstance(found, griffe.Function) and isinstance(found.parent, griffe.Class):
+        yield f"## {entry.path}"
+        yield from _describe_method(found, _target(package[entry.path.rpartition(".")[0]]))
+        return
+    yield f"## {found.name}"
     if isinstance(found, griffe.Class):
         yield from _describe_class(found, entry)
     elif isinstance(found, griffe.Function):
@@ -64,28 +104,39 @@ def _describe_class(cls: griffe.Class, entry: Entry) -> Iterator[str]:
         yield f"A subclass of [`{base}`](#{base.lower()})."
 
     members = _members(cls, entry)
-    async_forms: dict[str, str] = {}
-    for member in list(members):
-        text = str(member.value) if isinstance(member, griffe.Attribute) else _description(member)
-        if match := _ASYNC_FORM.fullmatch(text):
-            async_forms[match[1] or match[2]] = member.name
-            members.remove(member)
-
     yield "\n".join(_attribute(member) for member in members if isinstance(member, griffe.Attribute))
     for member in members:
         if isinstance(member, griffe.Function):
-            yield f"#### {cls.name}.{member.name}"
-            yield from _describe_function(member)
-            if member.name in async_forms:
-                yield f"The async form is `{async_forms[member.name]}`."
+            yield f"### {cls.name}.{member.name}"
+            yield from _describe_method(member, cls)
+
+
+def _describe_method(method: griffe.Function, cls: griffe.Object) -> Iterator[str]:
+    yield from _describe_function(method)
+    if async_form := _async_forms(cls).get(method.name):
+        yield f"The async form is `{async_form}`."
+
+
+@cache
+def _async_forms(cls: griffe.Object) -> dict[str, str]:
+    """Map a class's methods to the names of their async forms, if those need no description of their own."""
+    forms = {}
+    for name, member in cls.all_members.items():
+        found = _target(member)
+        text = str(found.value) if isinstance(found, griffe.Attribute) else _description(found)
+        if match := _ASYNC_FORM.fullmatch(text):
+            forms[match[1] or match[2]] = name
+    return forms
 
 
 def _members(cls: griffe.Class, entry: Entry) -> list[griffe.Object]:
-    """Return the public members in source order, followed by the inherited ones."""
-    if unknown := {*entry.hide, *(entry.only or ())} - set(cls.all_members):
+    """Return the members to show under a class: the most used, the others in source order, and the inherited ones."""
+    if unknown := {*entry.hide, *entry.first, *(entry.only or ())} - set(cls.all_members):
         raise ValueError(f"{cls.name} has no member {min(unknown)}. Remove it from api_outline.py.")
-    names = dict.fromkeys(name for owner in (cls, *cls.mro()) for name in owner.members if not name.startswith("_"))
-    shown = [name for name in names if name not in entry.hide] if entry.only is None else entry.only
+    public = [name for owner in (cls, *cls.mro()) for name in owner.members if not name.startswith("_")]
+    names = dict.fromkeys([*entry.first, *public]) if entry.only is None else entry.only
+    left_out = {*entry.hide, *_async_forms(cls).values()}
+    shown = [name for name in names if name not in left_out and f"{entry.path}.{name}" not in _LISTED]
     return [_target(cls.all_members[name]) for name in shown]
 
 
