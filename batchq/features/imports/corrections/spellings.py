@@ -13,12 +13,12 @@ from zlib import crc32
 
 from batchq.features.imports.corrections.difference import Difference
 from batchq.features.imports.corrections.digests import SPELLINGS_SUFFIX, digest_of, writing
-from batchq.features.imports.corrections.spreadsheet import as_rounded, without_spelling
+from batchq.features.imports.corrections.spreadsheet import as_rounded, ungrouped, without_spelling
 from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.host import native
 
-#: A row's digest, its checksum, and its checksum once a spreadsheet has rounded its long numbers.
-_ENTRY = struct.Struct("<11sII")
+#: A row's digest and, for each of its two readings, its checksum before and after a spreadsheet rounds long numbers.
+_ENTRY = struct.Struct("<11s4I")
 
 
 def save_spellings(digests_path: str, rows: Sequence[Row | UnreadableRow], arguments_of: Callable[[Any], Any]) -> None:
@@ -26,9 +26,8 @@ def save_spellings(digests_path: str, rows: Sequence[Row | UnreadableRow], argum
     entries = []
     for row in rows:
         if type(row) is Row:
-            cells = _cells_without_spelling(row)
-            rounded = list(map(as_rounded, cells))
-            entries.append(_ENTRY.pack(digest_of(row, arguments_of), _checksum(cells), _checksum(rounded)))
+            forms = [form for cells in _readings(row) for form in (cells, list(map(as_rounded, cells)))]
+            entries.append(_ENTRY.pack(digest_of(row, arguments_of), *map(_checksum, forms)))
     path = digests_path + SPELLINGS_SUFFIX
     with writing(path), open(native.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), "wb") as file:
         file.writelines(entries)
@@ -47,9 +46,7 @@ def is_respelled(digests_path: str, difference: Difference, rows: Callable[[], I
         if position > difference.FIRST_ROWS and not found:
             return False
         if type(row) is Row and difference.origin(position) is None:
-            checksum = _checksum(_cells_without_spelling(row))
-            if checksum in wanted:
-                found.add(checksum)
+            found |= wanted.intersection(map(_checksum, _readings(row)))
     return all(found.intersection(checksums) for checksums in missing)
 
 
@@ -60,13 +57,16 @@ def _read_spellings(digests_path: str) -> dict[bytes, list[int]]:
     return {}
 
 
-def _cells_without_spelling(row: Row) -> list[object]:
+def _readings(row: Row) -> tuple[list[object], list[object]]:
+    """Return the cells without their spelling, if commas separate thousands, and if points do."""
     cells: Any = row.value
     if isinstance(cells, dict):
         cells = cells.values()
     elif not isinstance(cells, list):
         cells = [cells]
-    return [without_spelling(str(cell)) for cell in cells]
+    by_commas, by_points = ([ungrouped(str(cell), mark) for cell in cells] for mark in ",.")
+    values = {text: without_spelling(text) for text in {*by_commas, *by_points}}
+    return [values[text] for text in by_commas], [values[text] for text in by_points]
 
 
 def _checksum(cells: list[object]) -> int:
