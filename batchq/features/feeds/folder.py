@@ -5,7 +5,7 @@ import glob
 import os
 import re
 import time
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import PurePath
@@ -23,8 +23,8 @@ _DATE = re.compile(r"(?<!\d)(?<!\d\d[-_.]\d\d[-_.])(20\d\d)([-_.]?)(0[1-9]|1[0-2
 _SHORT_NUMBER = re.compile(r"(?<!\d)\d\d?(?!\d)")
 _MISSING = "missing"
 
-#: An absolute path and its modification time.
-type FileVersion = tuple[str, int]
+#: An absolute path, its modification time, and its st_ctime, which changes even if a copy keeps the former.
+type FileVersion = tuple[str, int, int]
 
 
 class Dated(NamedTuple):
@@ -74,7 +74,11 @@ def are_ordered(one: Dated, other: Dated) -> bool:
 
 
 def list_versions(patterns: Iterable[str]) -> set[FileVersion]:
-    return {(os.path.abspath(path), ns) for pattern in patterns for path, ns in _modification_times(pattern).items()}
+    return {_version(path, status) for pattern in patterns for path, status in _files(pattern)}
+
+
+def _version(path: str, status: os.stat_result) -> FileVersion:
+    return os.path.abspath(path), status.st_mtime_ns, status.st_ctime_ns
 
 
 def find_newest(
@@ -85,9 +89,7 @@ def find_newest(
     `last_signature` is that of the last file that was applied, or "". Only later files can be rivals, and only if
     their signatures are not among those of the `refused` files.
     """
-    times = _modification_times(pattern)
-    if ignored:
-        times = {path: ns for path, ns in times.items() if (os.path.abspath(path), ns) not in ignored}
+    times = {path: status.st_mtime_ns for path, status in _files(pattern) if _version(path, status) not in ignored}
     if not times:
         return None
     # A date in the part of the path that all files share orders nothing.
@@ -116,15 +118,13 @@ def _latest(times: dict[str, int], dates: dict[str, Dated]) -> str:
     return max(series, key=lambda path: (dates[path], times[path], path))
 
 
-def _modification_times(pattern: str) -> dict[str, int]:
-    times = {}
+def _files(pattern: str) -> Iterator[tuple[str, os.stat_result]]:
     for path in glob.iglob(pattern, recursive=True):
         if path.endswith(SUFFIX) or os.path.basename(path).startswith(_LOCK_PREFIX):
             continue
         with suppress(FileNotFoundError):
             if os.path.isfile(path):
-                times[path] = os.stat(path).st_mtime_ns
-    return times
+                yield path, os.stat(path)
 
 
 def _date_in_path(names: tuple[str, ...], modified_ns: int) -> Dated:

@@ -1,6 +1,7 @@
 """A feed is not current while a file that its schedule has seen is waiting."""
 
 import os
+import shutil
 import time
 
 import pytest
@@ -90,4 +91,14 @@ def test_schedule_in_a_test_takes_only_the_files_that_the_test_delivers(prices):
         assert prices.target == {}
         deliver(prices, "p-2026-01-05", "a,1")
         jobs.run_for("11m")
+        assert prices.target == {"a": 1}
+
+
+def test_each_test_can_deliver_a_copy_that_keeps_its_modification_time(prices, tmp_path):
+    fixture = prices.write("a,1", "fixture.csv")
+    for _ in range(2):
+        prices.target.clear()
+        with prices.app.testing() as jobs:
+            shutil.copy2(fixture, tmp_path / "p-2026-01-05.csv")
+            jobs.run_for("11m")
         assert prices.target == {"a": 1}
