@@ -21,6 +21,17 @@ def test_outage_of_the_database_is_a_problem_while_rows_wait(shop, postgres_serv
         assert not any("accepting connections" in client.text(page) for page in pages)
 
 
+def test_database_is_not_asked_about_rows_that_no_worker_has_postponed(shop, postgres_server):
+    """The dashboard's host may have no access to it."""
+    shop.sql("CREATE TABLE prices (sku text PRIMARY KEY)")
+    imported = shop.send(shop.register("prices"), "sku\ntea\n")
+    with connect(shop.app) as client:
+        postgres_server.execute(f"ALTER DATABASE {shop.database.name} ALLOW_CONNECTIONS false")
+        texts = list(map(client.text, ("/", "/imports", f"/imports?id={imported.id}")))
+        postgres_server.execute(f"ALTER DATABASE {shop.database.name} ALLOW_CONNECTIONS true")
+    assert not any("accepting connections" in text for text in texts)
+
+
 def test_only_the_cell_of_the_column_that_a_reason_starts_with_is_marked(shop):
     shop.sql("CREATE TABLE orders (number int PRIMARY KEY, total numeric(8,2))")
     imported = shop.send(shop.register("orders"), "Number,total\n7,5.001\n8,1.25\n")
