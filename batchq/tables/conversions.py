@@ -72,7 +72,10 @@ class Objections:
         results = ['s."#"', layout.is_new]
         for name, column in given.items():
             cell = f's."{name}"'
-            results += [cell, f"ROW({updates.get(name, cell)})::record *<> ROW(t.{column.sql}::{column.type})::record"]
+            # psycopg would not split an array of a type that it does not know, such as an enum.
+            is_unknown_array = column.type.endswith("]") and adapters.types.get(column.base) is None
+            results.append(f"{cell}::text[]" if is_unknown_array else cell)
+            results.append(f"ROW({updates.get(name, cell)})::record *<> ROW(t.{column.sql}::{column.type})::record")
         columns = layout.named([*layout.key, *given])
         source = layout.source(columns, '"#" int')
         query = f"SELECT {', '.join(results)} FROM {source} LEFT JOIN {layout.sql} t ON {layout.same_key}"
