@@ -102,10 +102,12 @@ def test_import_refuses_text_for_a_tasks_numbers_until_their_types_are_listed(si
 OTHER_TASKS = """
 from collections.abc import Sequence
 from decimal import Decimal
-from typing import Literal
+from typing import Literal, LiteralString
+
+from pydantic import EmailStr
 
 @api.task
-def grade(sku: str, level: Literal["low", "high"]): ...
+def grade(sku: str, level: Literal["low", "high"], buyer: EmailStr | None, note: LiteralString): ...
 
 @api.task
 def weigh(sku: str, sizes: Sequence[int], box: tuple[int, int], price: Decimal, level: Literal["low", "high"]): ...
@@ -121,7 +123,9 @@ def remove_text(sku: int | str): ...
 def test_import_refuses_text_unless_a_tasks_annotation_allows_it(site):
     with (site.folder / "django_site" / "tasks.py").open("a") as file:
         file.write(OTHER_TASKS)
-    (site.folder / "in.csv").write_text('sku,sizes,box,price,level\n7,"[1, 2]","[1, 2]",2.50,low\n')
+    (site.folder / "in.csv").write_text(
+        'sku,sizes,box,price,level,buyer,note\n7,"[1, 2]","[1, 2]",2.50,low,ann@example.org,new\n'
+    )
     command = (*MANAGE, "batchq", "import", "in.csv", "--ignore-extra", "--job")
     refusal = site.run(*command, "django_site.tasks.weigh", code=2).stderr
     assert "would receive sizes, box, price as text" in refusal
