@@ -167,7 +167,7 @@ class Host:
 
     def pool(self, *flags, **options):
         pool = self.start(*flags, **options)
-        pool.wait_for("started")
+        pool.wait_for("serving")
         return pool
 
     def web(self, *flags, **settings):

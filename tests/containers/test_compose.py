@@ -87,7 +87,7 @@ def test_compose_file_runs_jobs_and_keeps_those_of_an_outage(stack):
     name, ports, compose = stack
     compose("up", "--detach")
     pool, web = Container(f"{name}-worker-1"), WebServer(f"{name}-web-1", ports["web"])
-    pool.wait_for("started")
+    pool.wait_for("serving")
     assert pool.wait_for("started")["dedicated"] == "mail:processes=2"
 
     login = "Basic " + base64.b64encode(LOGIN.encode()).decode()

@@ -125,6 +125,9 @@ class Day:
         messages = Counter(LOG_LINE.findall(self.log.read_text()))
         assert {f"Sent the receipt for order {order}" for order in self.orders} <= set(messages)
         assert {"started", "reloaded", "retried", "stopped"} <= {message.split()[0] for message in messages}
+        # The pool describes itself at its start, and again after the reload.
+        [description] = [message for message in messages if message.startswith("serving ")]
+        messages[description] -= 1
         if repeated := {message.split()[0] for message, count in messages.items() if count > 1}:
             self.faults["repeated log lines"] = repeated
         if warnings := re.findall("session_left_open|fork_unsafe", self.log.read_text()):

@@ -38,9 +38,8 @@ def test_check_and_start_explain_the_app(run, here, redis_server, prefix, preloa
         lines = [json.loads(line) for line in pool.err.splitlines()]
         events = {line["event"]: line for line in lines}
         assert events["died"]["why"] == hung.get().reason == "timed_out"
-    started = {"processes": 2, "app": "tasks:app", "handler_names": "add,hang,make", "store": redis_server.url}
-    assert events["started"].items() >= started.items()
-    assert "serving" not in events
+    assert "with 2 workers. The app tasks:app has the handlers add, hang and make." in events["serving"]["text"]
+    assert f"the queue default in {redis_server.url}" in events["serving"]["text"]
     assert [(one["job"], one["handler"]) for one in lines if one["event"] == "completed"] == [(added.id, "add")]
     assert lines[-1].items() >= {"event": "stopped", "code": 0, "completed": 1, "failed_attempts": 1}.items()
     warnings = [events[name]["why"] for name in ("concurrency_ignored", "unusable_annotation", "other_store")]
