@@ -8,6 +8,7 @@ _TERMS = {
     "jobs.md": ["priority", "countdown", "revoke"],
     "limits.md": ["lock", "mutex", "throttle"],
     "operating.md": ["length", "backlog"],
+    "production.md": ["production", "checklist"],
     "schedules.md": ["periodic", "recurring", "cron"],
     "unique.md": ["duplicate", "deduplication"],
 }

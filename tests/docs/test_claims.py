@@ -1,4 +1,4 @@
-"""Each promise of the README's introduction and of its "Guarantees" has a test, as do three promises of the guides."""
+"""Each promise of the README has a test, as do three promises of the guides."""
 
 import re
 
@@ -105,7 +105,10 @@ def test_tests_of_the_claims_exist():
 
 def test_each_sentence_of_the_introduction_and_the_guarantees_has_a_claim():
     readme = (ROOT / "README.md").read_text("utf-8")
-    introduction = readme[: readme.index("To run the demo")]
+    # Each of the three uses begins with a promise.
+    uses = re.findall(r"^## (?:Import|Send|Use) .*\n\n(.*?\.) ", readme, re.MULTILINE)
+    assert len(uses) == 3
+    introduction = " ".join([readme[: readme.index("Define a *handler*")], *uses, ""])
     guarantees = readme.split("\n## Guarantees\n")[1].partition("\n## ")[0]
     sentences = re.split(r"(?<=\.) ", prose(introduction + guarantees))
     promises = [sentence for sentence in sentences if not sentence.startswith(NOT_CLAIMS)]

@@ -145,7 +145,8 @@ def test_compose_file_rotates_logs_with_a_driver_that_docker_and_podman_have() -
 def test_documented_signals_match_those_that_the_master_handles() -> None:
     from batchq.master.signals import HANDLED
 
-    rows = re.findall(r"^\| ([A-Z0-9, ]+?) \|", (DEPLOY.parent / "docs" / "deploy.md").read_text(), re.MULTILINE)
+    page = (DEPLOY.parent / "docs" / "reference" / "operations.md").read_text()
+    rows = re.findall(r"^\| ([A-Z0-9, ]+?) \|", page, re.MULTILINE)
     documented = {name for row in rows for name in row.split(", ")}
     assert documented == {number.name.removeprefix("SIG") for number in HANDLED} - {"CHLD", "USR2"}
 

@@ -71,6 +71,8 @@ def correct_rows(folder: Path) -> None:
 
 #: The setup of each page that needs any.
 SETUPS = {
+    "README.md": Page(shows_pool=True),
+    "index.md": Page(shows_pool=True),
     "jobs.md": Page(pools={"tasks:app": "tasks.py"}),
     "migrating.md": Page(clicks=("Failures", "FileNotFoundError", "Workflows", "sales")),
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
@@ -99,7 +101,7 @@ def name_of(page: Path) -> str:
 RUNNABLE_PAGES = [
     page
     for page in PAGES
-    if page.name not in ("django.md", "recipes.md", "import-database.md", "feeds.md", "scaling.md")
+    if page.name not in ("django.md", "recipes.md", "import-database.md", "feeds.md", "scaling.md", "production.md")
     and any(blocks(page, "python", "sh"))
 ]
 
@@ -168,13 +170,16 @@ def run_page(page: Path, tmp_path: Path, server: str, monkeypatch: pytest.Monkey
 
 
 def check_tutorial(reader: Reader, receiver: Receiver) -> None:
-    """Two jobs die, and the repeated id creates no third one."""
+    """Two jobs die, and the repeated id creates no third one. No job is left behind in the spool."""
     out = reader.outputs
     assert [line.split()[:2] for line in out["batchq dead"].splitlines()[1:3]] == [["1", "send"]] * 2
     assert "requeued 1" in out["batchq requeue --error busy"]
     assert "purged 1" in out['batchq purge --state dead --error "invalid address" --yes']
     assert "ConnectionError" in out["batchq show order-7"]
     assert "invalid address" in out["Failures"]
+    reader.type("env -u BATCHQ_URL batchq status --json")
+    counts = json.loads(out["env -u BATCHQ_URL batchq status --json"])["queues"]["mail"]["counts"]
+    assert not any(counts.values())
 
 
 def check_jobs(reader: Reader, receiver: Receiver) -> None:
@@ -190,14 +195,6 @@ def check_jobs(reader: Reader, receiver: Receiver) -> None:
         reader.namespace["delete_folder"]()
         assert not Path(reader.namespace["folder"].name).exists()
     assert "of add is dead: max_attempts" in out.getvalue()
-
-
-def check_readme(reader: Reader, receiver: Receiver) -> None:
-    """The imported rows ran with converted cells."""
-    reader.type("batchq jobs --state completed --json")
-    jobs = map(json.loads, reader.outputs["batchq jobs --state completed --json"].splitlines())
-    results = {job["result"] for job in jobs}
-    assert results >= {"welcomed grace@example.org as a customer", "welcomed alan@example.org as a guest"}
 
 
 def check_migration(reader: Reader, receiver: Receiver) -> None:
@@ -262,7 +259,6 @@ CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
     "operating.md": check_operating,
     "tutorial.md": check_tutorial,
     "jobs.md": check_jobs,
-    "README.md": check_readme,
     "migrating.md": check_migration,
     "batches.md": check_batches,
 }
@@ -271,7 +267,7 @@ CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
 def test_only_the_expected_blocks_are_not_run() -> None:
     """These blocks install packages, or need a damaged spool or PostgreSQL."""
     pages = Counter(line.partition(":")[0] for line in skipped_blocks(PAGES))
-    assert pages == {"README.md": 3, "tutorial.md": 1, "recovery.md": 1, "outbox.md": 1}
+    assert pages == {"README.md": 2, "tutorial.md": 1, "recovery.md": 1, "outbox.md": 1}
 
 
 def table_with(heading: str, page: Path) -> dict[str, dict[str, str]]:

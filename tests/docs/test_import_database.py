@@ -10,7 +10,7 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 import openpyxl
 import pytest
 
-from tests.docs.pages import DOCS, ROOT, blocks
+from tests.docs.pages import DOCS, blocks
 from tests.docs.reader import Page, Reader
 from tests.support.dependencies import require
 from tests.support.program import Program
@@ -38,17 +38,6 @@ def test_bad_row_fails_alone_and_a_download_is_loaded(tmp_path, postgres, downlo
     [_, failed] = openpyxl.load_workbook(tmp_path / "failed.xlsx").active.values
     assert "orders_total_check" in failed[1]
     assert failed[3:] == ("2", "Bo Chen", "-4.10")
-
-
-def test_readme_loads_a_table(tmp_path, postgres):
-    with Reader(tmp_path, Page(), {}) as reader:
-        reader.env |= postgres.env
-        for block in blocks(ROOT / "README.md"):
-            if block.title or "psql" in block.text:
-                reader.read(block)
-    assert postgres.execute("SELECT sku, price::text FROM prices") == [("tea", "3.90")]
-    [_, failed] = openpyxl.load_workbook(tmp_path / "failed.xlsx").active.values
-    assert failed[3:] == ("rye", "-1")
 
 
 def test_feed_makes_the_table_equal_the_second_file(tmp_path, postgres):

@@ -1,50 +1,44 @@
-"""The README's table of everyday calls, and the commits by which users install a release."""
+"""The README's length, the way from its first program to production, and the commits of the releases."""
 
-import asyncio
 import re
 
 import pytest
 
-import batchq
 from tests.compat.deployment import RELEASES
-from tests.docs.pages import ROOT, blocks
+from tests.docs.pages import DOCS, ROOT, blocks
+from tests.docs.reader import Page, Reader
+from tests.support.servers import Server, flavours
 
 README = ROOT / "README.md"
 
 
-def everyday_calls():
-    """Return the table's Python code. `test_docs.py` checks its commands."""
-    section = README.read_text("utf-8").partition("## Everyday calls")[2].partition("\n## ")[0]
-    table = "".join(line for line in section.splitlines() if line.startswith("|"))
-    spans = re.findall(r"`([^`]+)`", table)
-    return [code for code in spans if not code.startswith("batchq ")]
+def test_readme_has_at_most_1000_words():
+    assert len(README.read_text("utf-8").split()) <= 1000
 
 
-def test_everyday_calls_work_with_the_first_example(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    names = {"batchq": batchq, "email": "ada@example.org"}
-    exec(next(blocks(README, "python")).text, names)
-    app, welcome = names["app"], names["welcome"]
-    names["report"] = app.job(name="report")(lambda: None)
-    *calls, own_test = everyday_calls()
-    exec(own_test, names)
-    with app.testing() as jobs:
-        names["ref"] = welcome.enqueue("grace@example.org")
-        jobs.run_pending()
-        jobs.advance(10)
-        jobs.run_pending()
-        for number, code in enumerate(calls):
-            if code.startswith("raise "):
-                with pytest.raises((batchq.Dead, batchq.Retry)):
-                    exec(code, names)
-            elif code.startswith("await "):
-                asyncio.run(eval(code.removeprefix("await "), names))
-            elif code.startswith("@app.job"):
-                exec(f"{code}\ndef handler_{number}(): ...", names)
-            else:
-                exec(code, names)
-        counts = app.stats()["queues"]["default"]["counts"]
-        assert (counts["pending"], counts["delayed"], len(app.registry.schedules)) == (2, 1, 1)
+@pytest.mark.process
+def test_first_program_passes_doctor_after_the_production_page(tmp_path):
+    page = list(blocks(DOCS / "production.md"))
+    [configuration] = [block.text for block in page if block.title == "redis.conf"]
+    server = Server(flavours()[0], *re.sub(r"(?m)^(?=\w)", "--", configuration).split())
+    replacements = {"redis://127.0.0.1:6379/0": server.url, "/var/lib/batchq": str(tmp_path / "lasting")}
+    try:
+        with Reader(tmp_path, Page(), replacements) as reader:
+            # The tests' folder may be in memory, or in a container's own layer.
+            reader.env["BATCHQ_FALLBACK_EPHEMERAL"] = "true"
+            reader.read(next(blocks(README, "python")))
+            for block in page:
+                if block.text.startswith("batchq start"):
+                    # This pool must outlast its block.
+                    start, _, rest = block.text.partition("\n")
+                    reader.type(start.replace("-n 8", "-n 1"))
+                    reader.read(block._replace(text=rest))
+                else:
+                    reader.read(block)
+            reader.finish()
+    finally:
+        server.stop()
+    assert not re.search("appendonly|snapshots|maxmemory|no time limit", reader.outputs["batchq doctor"])
 
 
 def test_changelog_names_the_released_commits():

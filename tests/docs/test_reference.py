@@ -1,5 +1,6 @@
 """The generated reference pages are current and complete."""
 
+import asyncio
 import importlib.util
 import re
 import subprocess
@@ -70,6 +71,34 @@ def test_each_method_is_described_once_on_the_page_of_its_subject():
     assert "\n## App.schedule\n" in page("api/schedules.md")
     assert "\n### App.never_create_spool\n" in page("api/app.md")
     assert re.findall(r"^##+ (\w+\.\w+)$", page("api/jobs.md"), re.M)[:2] == ["App.job", "Call.enqueue"]
+
+
+def test_everyday_calls_work():
+    app = batchq.App()
+    names = vars(batchq) | {"app": app, "to": "ada@example.org", "addresses": ["bo@example.org", "cy@example.org"]}
+    names["send"] = app.job(name="send", result=True)(lambda to: eval(job_id, names))
+    names["report"] = app.job(name="report")(lambda: None)
+    rows = re.findall(r"^\| \[.*?\) \| (.*) \|$", page("api.md").partition("## Subjects")[0], re.M)
+    codes = [code for row in rows for code in re.findall(r"`([^`]+)`", row) if code != "result=True"]
+    *calls, own_test = codes
+    [job_id] = [code for code in calls if code.startswith("current_job")]
+    calls.remove(job_id)
+    exec(f"{own_test} pass", names)
+    with app.testing() as jobs:
+        for number, code in enumerate(calls):
+            if code.startswith("raise "):
+                with pytest.raises((batchq.Dead, batchq.Retry)):
+                    exec(code, names)
+            elif code.startswith("await "):
+                asyncio.run(eval(code.removeprefix("await "), names))
+            elif code.startswith("@app.job"):
+                exec(f"{code}\ndef handler_{number}(): ...", names)
+            else:
+                exec(code, names)
+            jobs.run_pending()
+        assert names["ref"].result() == names["ref"].id
+        counts = app.stats()["queues"]["default"]["counts"]
+        assert (counts["completed"], counts["delayed"], len(app.registry.schedules)) == (5, 1, 1)
 
 
 def test_settings_page_has_every_setting():
