@@ -6,6 +6,7 @@ import contextlib
 import functools
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -44,9 +45,10 @@ RELEASES = (
     "8190bce",
     "ac4f75d",
     "6304571",
+    "9a28891",
 )
 V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9 = RELEASES[:9]
-V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16, V0_17, V0_18, V0_19, V0_20, V0_21 = RELEASES[9:]
+V0_10, V0_11, V0_12, V0_13, V0_14, V0_15, V0_16, V0_17, V0_18, V0_19, V0_20, V0_21, V0_22 = RELEASES[9:]
 #: The application modules that each deployment gets.
 APPS = (
     "tasks.py",
@@ -143,7 +145,7 @@ class Deployment:
 
     def cli(self, *args, codes=(0,)):
         runs_current_code = self.env["PYTHONPATH"] == python_path() or not self.site.exists()
-        if runs_current_code:
+        if runs_current_code or self._installed_version() >= (0, 22):
             args = unchecked(args, self.env, self.folder)
         if not runs_current_code or "start" in args:
             return self.python("-m", "batchq", *args, codes=codes)
@@ -151,12 +153,18 @@ class Deployment:
         assert code in codes, (out + err).decode()
         return out.decode()
 
+    def _installed_version(self):
+        text = "".join(path.read_text() for path in self.site.glob("batchq/_version.py"))
+        return tuple(map(int, re.findall(r"\d+", text.partition("__version__")[2])))
+
     def json(self, *args):
         return [json.loads(line) for line in self.cli(*args, "--json").splitlines()]
 
     @contextlib.contextmanager
     def running(self, *args):
         """Run a command in the background. On exit, kill it and its children without letting them clean up."""
+        if self._installed_version() >= (0, 22):
+            args = unchecked(args, self.env, self.folder)
         with psutil.Popen([sys.executable, "-m", "batchq", *args], cwd=self.folder, env=self.env) as process:
             try:
                 yield process
