@@ -48,7 +48,7 @@ def test_feed_makes_the_table_equal_the_second_file(tmp_path, postgres):
         reader.finish()
     expected = [("oat", "1.20"), ("rye", "1.80"), ("tea", "3.90")]
     assert postgres.execute("SELECT sku, price::text FROM prices ORDER BY 1") == expected
-    assert postgres.execute("SELECT * FROM units") == [("loft", "barn")]
+    assert postgres.execute("SELECT * FROM stock") == [("tea", 5)]
 
 
 def test_recipe_for_another_database_fails_a_bad_row_alone(tmp_path, monkeypatch):
