@@ -1,6 +1,6 @@
 """Registers a table's handlers. Only importers and workers load psycopg, when they first use the table."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -11,6 +11,7 @@ from batchq.core.handlers.tables import RowRefused, TableSpec
 from batchq.core.jobs.attempt import BatchJob
 from batchq.errors import ConfigError
 from batchq.handler import BatchHandler
+from batchq.tables.errors import Locked
 from batchq.tables.models import model_of
 
 if TYPE_CHECKING:
@@ -68,18 +69,25 @@ def register(
     def save(jobs: list[BatchJob]) -> None:
         match jobs[0].args:
             case [PackText() as text]:
-                if not database().copy(jobs[0], text):
+                if not database().copy(text):
                     jobs[0].fail(RowRefused("the rows must be merged"))
             case _:
-                database().save(jobs)
+                write(database().save, jobs)
 
     def delete(jobs: list[BatchJob]) -> None:
-        database().delete(jobs)
+        write(database().delete, jobs)
+
+    def write(method: Callable[[list[BatchJob]], None], jobs: list[BatchJob]) -> None:
+        try:
+            method(jobs)
+        except Locked as error:
+            database().give_way(jobs, error)
 
     spec = TableSpec(
         describe=lambda: database().describe(),
         stage=lambda layout, names: database().stage(layout, names),
         problems=lambda: database().problems(),
+        why_unusable=lambda: database().why_unusable(),
         has_where=where is not None,
     )
     # With bisecting, a row that the database refuses fails alone.

@@ -17,7 +17,7 @@ django.setup()
 
 from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelation  # noqa: E402
 from django.contrib.contenttypes.models import ContentType  # noqa: E402
-from django.db import connection, models  # noqa: E402
+from django.db import connection, models, transaction  # noqa: E402
 from django_tenants.utils import schema_context  # noqa: E402
 
 from batchq import App, tables  # noqa: E402
@@ -35,6 +35,14 @@ class Note(models.Model):
 class Item(models.Model):
     sku = models.TextField(unique=True)
     notes = GenericRelation(Note)
+
+    class Meta:
+        app_label = "shop"
+
+
+class Group(models.Model):
+    number = models.IntegerField(primary_key=True)
+    parent = models.ForeignKey("self", models.PROTECT, null=True)
 
     class Meta:
         app_label = "shop"
@@ -61,6 +69,17 @@ def generic_relation_keeps_its_record():
     assert [item.sku for item in Item.objects.filter(sku__in=["tea", "jam"])] == ["tea"]
 
 
+def tree_in_the_applications_transaction_loses_only_its_orphan():
+    with transaction.atomic():
+        for number, parent in [(1, 2), (3, 9), (2, None)]:
+            groups.enqueue(number=number, parent_id=parent)
+        jobs.run_for("30s")
+        assert sorted(Group.objects.values_list("number", flat=True)) == [1, 2]
+        # The constraint is still deferred.
+        Group.objects.create(number=4, parent_id=5)
+        Group.objects.create(number=5)
+
+
 def read_only_connection_is_replaced():
     connection.cursor().execute("SET default_transaction_read_only = on")
     items.enqueue(sku="rye")
@@ -73,13 +92,15 @@ if __name__ == "__main__":
     for name in TENANTS:
         connection.cursor().execute(f"CREATE SCHEMA {name}")
         with schema_context(name), connection.schema_editor() as editor:
-            for model in (ContentType, Item, Note):
+            for model in (ContentType, Item, Note, Group):
                 editor.create_model(model)
     app = App()
     items = tables.register(app, Item, key="sku", where={})
+    groups = tables.register(app, Group)
     with app.testing() as jobs:
         each_tenants_rows_reach_its_schema()
         with schema_context("acme"):
             generic_relation_keeps_its_record()
+            tree_in_the_applications_transaction_loses_only_its_orphan()
             read_only_connection_is_replaced()
     print("checked")

@@ -7,7 +7,7 @@ from functools import partial
 from batchq.core.handlers.finding import Finding
 from batchq.core.reporting.masking import mask_text
 from batchq.dashboard.context import Context
-from batchq.errors import BatchqError, ConfigError
+from batchq.errors import BatchqError
 from batchq.features.imports.reports.queries import ImportStats
 
 #: Automatic refreshes share the result of a connection for this long.
@@ -47,8 +47,4 @@ def _why_unusable(context: Context, handler: str) -> str:
     registry = context.app.registry
     if handler not in registry or (table := registry.get(handler).table) is None:
         return ""
-    try:
-        table.describe()
-    except ConfigError as error:
-        return mask_text(str(error))
-    return ""
+    return mask_text(table.why_unusable())
