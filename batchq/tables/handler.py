@@ -63,8 +63,7 @@ def register(
     def database() -> Database:
         from batchq.tables.database import Database
 
-        # A connection that outlives a test would keep its database from being dropped.
-        return Database(model, may_stay_connected=lambda: app.producer.harness is None)
+        return Database(model, app.producer)
 
     def save(jobs: list[BatchJob]) -> None:
         match jobs[0].args:

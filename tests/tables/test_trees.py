@@ -4,6 +4,8 @@ import random
 
 import pytest
 
+from batchq.job import Snoozed
+from tests.support.operations import register_worker, take
 from tests.tables.shop import reasons
 
 
@@ -51,3 +53,13 @@ def test_row_still_waits_for_its_parent_after_a_long_outage(shop, tree, postgres
     tree.enqueue(k=3)
     shop.jobs.run_for("10s")
     assert imported.progress().completed == 2
+
+
+def test_row_waits_while_the_pack_with_its_parent_does(shop, tree):
+    shop.app.registry.replace(tree.name, batch=3)
+    imported = shop.send(tree, "k,parent\n1,\n2,\n3,\n4,1\n")
+    register_worker(shop.jobs.store, queue=tree.queue)
+    [claim] = take(shop.jobs.store, queue=tree.queue)
+    shop.jobs.store.acknowledge(tree.queue, "w1", [Snoozed(claim, 60_000)])
+    shop.jobs.run_for("80s")
+    assert imported.progress().completed == 4

@@ -57,18 +57,22 @@ class LimitedRows:
         return now - self._since >= STANDSTILL_S
 
 
-def check_snoozed_packs(store: Store, queue: str, batch_id: str, offered: int, limit: int) -> None:
-    """Raise QueueFull if a table's packs wait for its database, which the store's `max_pending` leaves out.
+def rows_in_packs(store: Store, batch: BatchStats) -> int:
+    """Return a lower bound for an import's unfinished rows that are not jobs of their own."""
+    counts = store.stats(batch.queue).counts
+    return batch.pending - counts["pending"] - counts["active"] - counts["delayed"]
 
-    `offered` and `limit` count rows. A row that waits as a job of its own does not count, because its parent may be
-    in the next pack.
+
+def check_packs(store: Store, queue: str, batch_id: str, offered: int, limit: int) -> None:
+    """Raise QueueFull if a table's next pack must wait. `offered` and `limit` count rows.
+
+    The store's own limit would leave out the packs that wait for the database. It would also count the rows that wait
+    for their parents, which may be in the next pack.
     """
-    delayed = store.stats(queue).counts["delayed"]
-    batch = store.batch(queue, batch_id) if delayed else None
+    batch = store.batch(queue, batch_id)
     if batch is None or batch.closed or offered < batch.total:
         return
-    # This leaves out the single rows, but also one row of each delayed pack.
-    if batch.pending - delayed >= limit:
+    if rows_in_packs(store, batch) >= limit:
         raise QueueFull(f"queue {queue}: {batch.pending} rows of the import are waiting")
 
 
