@@ -28,19 +28,20 @@ def django_connection(table: Any) -> Any:
     return database.connection
 
 
-def generic_referrers(meta: Any) -> list[str]:
+def generic_referrers(meta: Any) -> list[tuple[str, str]]:
     """Return a query for each `GenericRelation` of a model. See `Model.referrers`."""
     return [_generic_referrer(meta, one) for one in meta.private_fields if one.one_to_many]
 
 
-def _generic_referrer(meta: Any, relation: Any) -> str:
+def _generic_referrer(meta: Any, relation: Any) -> tuple[str, str]:
     other = relation.related_model._meta
     own = meta.concrete_model._meta if relation.for_concrete_model else meta
     kind = other.get_field(relation.content_type_field_name)
     object_id = other.get_field(relation.object_id_field_name)
     cast = "::text" if object_id.get_internal_type() in ("CharField", "TextField") else ""
     table = object_id.model._meta.db_table.strip('"')
-    return f"""(
-        SELECT 'records of {other.label}' FROM "{table}" c JOIN django_content_type k ON k.id = c."{kind.column}"
+    query = f"""
+        SELECT FROM "{table}" c JOIN django_content_type k ON k.id = c."{kind.column}"
         WHERE c."{object_id.column}" = t."{meta.pk.column}"{cast}
-        AND (k.app_label, k.model) = ('{own.app_label}', '{own.model_name}') LIMIT 1)"""
+        AND (k.app_label, k.model) = ('{own.app_label}', '{own.model_name}')"""
+    return f"records of {other.label}", query

@@ -10,44 +10,46 @@ from batchq.tables.layout import Layout, Row
 from batchq.tables.models.model import Model
 from batchq.tables.refusals import run_for_rows
 
-#: For each foreign key that would delete or change other records, SQL that names those if the record `t` may have any.
+#: The `Model.referrers` for the foreign keys that would delete or change other records.
 _CASCADES = """
-    SELECT CASE WHEN row_security_active(conrelid)
-    THEN quote_literal(format('records in %s that row-level security hides may', conrelid::regclass))
-    ELSE format('(SELECT %L FROM %s c WHERE %s LIMIT 1)', 'records in ' || conrelid::regclass, conrelid::regclass, (
+    SELECT concat('records in ', conrelid::regclass, CASE WHEN is_hidden THEN ' that row-level security hides may' END),
+    CASE WHEN is_hidden THEN 'SELECT' ELSE format('SELECT FROM %s c WHERE %s', conrelid::regclass, (
         SELECT string_agg(format('c.%I = t.%I', c.attname, t.attname), ' AND ') FROM unnest(conkey, confkey) k(c, t)
         JOIN pg_attribute c ON (c.attrelid, c.attnum) = (conrelid, k.c)
         JOIN pg_attribute t ON (t.attrelid, t.attnum) = (confrelid, k.t))) END
-    FROM pg_constraint WHERE confrelid = $1::text::regclass AND confdeltype IN ('c', 'n', 'd')"""
+    FROM pg_constraint, row_security_active(conrelid) is_hidden
+    WHERE confrelid = $1::text::regclass AND confdeltype IN ('c', 'n', 'd')"""
 
 
 def delete(model: Model, layout: Layout, cursor: Cursor[Any], keys: list[Row]) -> dict[int, str]:
     """Return the reasons for the records that stay, by index. Raises RowRefused, which must cause a rollback."""
-    referrers = [query for (query,) in cursor.execute(_CASCADES, [layout.sql]).fetchall()]
-    referrers += model.referrers()
-    referrer = f"coalesce({', '.join([*referrers, 'NULL'])})"
+    referrers = [*cursor.execute(_CASCADES, [layout.sql]).fetchall(), *model.referrers()]
     columns = layout.named(layout.key)
     numbered = to_json([key | {"#": index} for index, key in enumerate(keys)])
     chosen = f"{layout.sql} t JOIN {layout.source(columns, '"#" int')} ON {layout.same_key} WHERE {layout.scope}"
-    if referrers:
-        # A DELETE that waits for the application's transaction would not see the references that this adds.
-        cursor.execute(f"SELECT FROM {chosen} FOR UPDATE OF t", [numbered])
+
+    def select(clause: str = "") -> list[int]:
+        return [index for (index,) in cursor.execute(f'SELECT s."#" FROM {chosen} {clause}', [numbered])]
 
     def statement(json: str) -> str:
-        # Without CASE, PostgreSQL could look for the referrers of every record in the table.
-        return f"""
-            DELETE FROM {layout.sql} t USING {layout.source(columns, json=json)}
-            WHERE {layout.same_key} AND {layout.scope} AND CASE WHEN {layout.same_key} THEN {referrer} END IS NULL"""
+        source = layout.source(columns, json=json)
+        return f"DELETE FROM {layout.sql} t USING {source} WHERE {layout.same_key} AND {layout.scope}"
 
-    while True:
-        records, refused = run_for_rows(cursor, layout, statement, keys)
-        kept = dict(cursor.execute(f'SELECT s."#", {referrer} FROM {chosen}', [numbered]).fetchall())
-        # The records that referred to these may have been deleted just now.
-        unexplained = [index for index, others in kept.items() if others is None and index not in refused]
-        if not unexplained:
-            break
+    if referrers:
+        # A DELETE that waits for the application's transaction would not see the references that this adds.
+        select("FOR UPDATE OF t")
+    refused: dict[int, str] = {}
+    waiting = list(range(len(keys)))
+    # In a tree, the records that refer to one may be deleted in an earlier round.
+    while waiting:
+        referred = {index: others for others, query in referrers for index in select(f"AND EXISTS ({query})")}
+        free = [index for index in waiting if index not in referred]
+        records, reasons = run_for_rows(cursor, layout, statement, [keys[index] for index in free])
+        refused |= {free[place]: reason for place, reason in reasons.items()}
+        waiting = list(referred)
         if not records:
-            raise RowRefused("the record is not removed, because a trigger or a policy has kept it")
-    for index, others in kept.items():
-        refused.setdefault(index, f"the record is not removed, because {others} refer to it")
+            break
+    refused |= {index: f"the record is not removed, because {referred[index]} refer to it" for index in waiting}
+    if not refused.keys() >= set(select()):
+        raise RowRefused("the record is not removed, because a trigger or a policy has kept it")
     return refused

@@ -63,8 +63,8 @@ class Model:
     computed: dict[str, Callable[[], bool]] = field(default_factory=dict)
     #: The choices that only a worker can list or check.
     late_choices: dict[str, Callable[[], Choices]] = field(default_factory=dict)
-    #: Returns SQL like that of `_CASCADES` in `removals`, for each relation that has no foreign key.
-    referrers: Callable[[], Iterable[str]] = tuple
+    #: For each relation without a foreign key, names its records, and returns a query for those of the record `t`.
+    referrers: Callable[[], Iterable[tuple[str, str]]] = tuple
     #: The only values that the application can read, as text.
     choices: dict[str, frozenset[str]] = field(default_factory=dict)
 
