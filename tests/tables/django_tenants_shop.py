@@ -1,8 +1,11 @@
 """A Django project with a schema for each tenant. `test_django_database` runs it, with the PG variables."""
 
 import os
+import tempfile
+from pathlib import Path
 
 import django
+import pytest
 from django.conf import settings
 
 settings.configure(
@@ -20,7 +23,7 @@ from django.contrib.contenttypes.models import ContentType  # noqa: E402
 from django.db import connection, models, transaction  # noqa: E402
 from django_tenants.utils import schema_context  # noqa: E402
 
-from batchq import App, tables  # noqa: E402
+from batchq import App, ConfigError, tables  # noqa: E402
 
 
 class Note(models.Model):
@@ -80,6 +83,14 @@ def tree_in_the_applications_transaction_loses_only_its_orphan():
         Group.objects.create(number=5)
 
 
+def header_that_names_a_foreign_key_is_not_even_ignored():
+    with tempfile.TemporaryDirectory() as folder:
+        (path := Path(folder, "groups.csv")).write_text("Number,Parent\n7,1\n")
+        for ignore_extra in (False, True):
+            with pytest.raises(ConfigError, match="Parent may hold codes"):
+                app.import_file(path, groups, ignore_extra=ignore_extra)
+
+
 def read_only_connection_is_replaced():
     connection.cursor().execute("SET default_transaction_read_only = on")
     items.enqueue(sku="rye")
@@ -102,5 +113,6 @@ if __name__ == "__main__":
         with schema_context("acme"):
             generic_relation_keeps_its_record()
             tree_in_the_applications_transaction_loses_only_its_orphan()
+            header_that_names_a_foreign_key_is_not_even_ignored()
             read_only_connection_is_replaced()
     print("checked")

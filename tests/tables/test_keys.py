@@ -47,14 +47,13 @@ def test_part_of_a_key_can_be_empty_text(shop):
     assert shop.sql("TABLE t ORDER BY count") == [("mug", "", 6), ("cap", "", 7)]
 
 
-@pytest.mark.parametrize("options", [{}, {"ignore_extra": True}])
-def test_header_that_names_a_relation_is_refused_with_its_remedy(shop, options):
+def test_header_that_names_a_relation_is_refused_with_its_remedy(shop):
     shop.sql("CREATE TABLE t (k int PRIMARY KEY, warehouse_id int)")
     with pytest.raises(ConfigError, match=r"--rename Warehouse=warehouse_id\. To look up codes, write a handler"):
-        shop.load("t", "k,Warehouse\n1,10\n", **options)
-    assert shop.load("t", "k,Warehouse\n1,10\n", rename={"Warehouse": "warehouse_id"}, **options) == {}
-    assert shop.load("t", "k,Warehouse,Warehouse ID\n2,North,20\n", ignore_extra=True) == {}
-    assert shop.sql("TABLE t ORDER BY k") == [(1, 10), (2, 20)]
+        shop.load("t", "k,Warehouse\n1,10\n")
+    assert shop.load("t", "k,Warehouse\n1,10\n", rename={"Warehouse": "warehouse_id"}) == {}
+    assert shop.load("t", "k,Warehouse\n2,North\n", ignore_extra=True) == {}
+    assert shop.sql("TABLE t ORDER BY k") == [(1, 10), (2, None)]
 
 
 def test_parents_ids_are_refused_if_the_files_own_ids_are_ignored(shop):
