@@ -73,7 +73,7 @@ def generic_relation_keeps_its_record():
 
 
 def tree_in_the_applications_transaction_loses_only_its_orphan():
-    with transaction.atomic():
+    with transaction.atomic(), app.immediately():
         for number, parent in [(1, 2), (3, 9), (2, None)]:
             groups.enqueue(number=number, parent_id=parent)
         jobs.run_for("30s")
