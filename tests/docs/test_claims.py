@@ -73,7 +73,7 @@ CLAIMS = {
         "A job waits for the end of a Django transaction": [DJANGO],
         "or of a SQLAlchemy transaction in which the same thread or task has made changes": [SQLALCHEMY],
     },
-    "docs/cpu.md": {
+    "docs/reference/cpu.md": {
         "An item is computed again if a file or a listed folder that it names has changed. "
         "If the function's Python code has read any other file that has changed, the loop raises `ConfigError`": [
             FIRST + "test_resumed_map_notices_changed_files_and_folders"

@@ -74,7 +74,10 @@ SETUPS = {
     "README.md": Page(shows_pool=True),
     "index.md": Page(shows_pool=True),
     "jobs.md": Page(pools={"tasks:app": "tasks.py"}),
-    "migrating.md": Page(clicks=("Failures", "FileNotFoundError", "Workflows", "sales")),
+    "migrating.md": Page(
+        files={block.title: block.text for block in blocks(DOCS / "webhooks.md") if block.title == "receiver.py"},
+        clicks=("Failures", "FileNotFoundError", "Workflows", "sales"),
+    ),
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
     "celery.md": Page(pools={"shop:app": "shop.py"}, after_jobs=("batchq dead",)),
     "workflows.md": Page(pools={"tasks:app": "tasks.py"}),

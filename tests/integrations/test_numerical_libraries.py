@@ -1,6 +1,7 @@
 """Libraries that ran before the fork give the answers of a plain loop, or batchq says to turn preloading off.
 
-The table in docs/cpu.md states these results. The step `numerical_libraries` of `.ci/matrix` installs the libraries.
+The table in docs/reference/cpu.md states these results. The step `numerical_libraries` of `.ci/matrix` installs the
+libraries.
 """
 
 import json
