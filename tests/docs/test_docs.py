@@ -7,7 +7,6 @@ import json
 import re
 import shlex
 import sys
-import zipfile
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -60,15 +59,6 @@ TEXT_SUFFIXES = {".py", ".lua", ".html", ".md", ".yaml", ".service"}
 ONE_JOB = "import batchq\nwith batchq.App() as app: app.enqueue('deliver')"
 
 
-def correct_rows(folder: Path) -> None:
-    """Edit the table of failed rows as import.md describes."""
-    with zipfile.ZipFile(folder / "failed.xlsx") as workbook:
-        parts = {name: workbook.read(name) for name in workbook.namelist()}
-    with zipfile.ZipFile(folder / "failed.xlsx", "w") as workbook:
-        for name, part in parts.items():
-            workbook.writestr(name, part.replace(b">maybe<", b">true<").replace(b">-12<", b">12<"))
-
-
 #: The setup of each page that needs any.
 SETUPS = {
     "README.md": Page(shows_pool=True),
@@ -81,7 +71,6 @@ SETUPS = {
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
     "celery.md": Page(pools={"shop:app": "shop.py"}, after_jobs=("batchq dead",)),
     "workflows.md": Page(pools={"tasks:app": "tasks.py"}),
-    "import.md": Page(pools={"app:app": "app.py"}, edits={"batchq import failed.xlsx": correct_rows}),
     "uploads.md": Page(pools={"app:app": "app.py"}),
     "tutorial.md": Page(clicks=("Failures",)),
     "configuration.md": Page(files={"tasks.py": APP}),
@@ -100,13 +89,10 @@ def name_of(page: Path) -> str:
     return str(page.relative_to(ROOT if page.name == "README.md" else DOCS))
 
 
-#: Pages that show code or commands. Those that are left out have their own tests.
-RUNNABLE_PAGES = [
-    page
-    for page in PAGES
-    if page.name not in ("django.md", "recipes.md", "import-database.md", "feeds.md", "scaling.md", "production.md")
-    and any(blocks(page, "python", "sh"))
-]
+#: These pages have their own tests.
+TESTED_APART = ("django.md", "recipes.md", "import.md", "import-database.md", "feeds.md", "scaling.md", "production.md")
+#: The other pages that show code or commands.
+RUNNABLE_PAGES = [page for page in PAGES if page.name not in TESTED_APART and any(blocks(page, "python", "sh"))]
 
 
 @pytest.fixture
