@@ -8,7 +8,7 @@ import click
 from batchq.app import App
 from batchq.cli.exits import DONE, FAILED, flush, print_error, say
 from batchq.cli.import_.progress import choose_display, feed_counts
-from batchq.cli.import_.report import check_output, write_tables
+from batchq.cli.import_.report import check_output, write_reports
 from batchq.cli.import_.wait import wait
 from batchq.cli.output import Column, OutputTable, fields, json_line, span
 from batchq.cli.params import open_app, takes_json, takes_limit, takes_store
@@ -81,7 +81,7 @@ def _act_on_import(
         json_line(describe(found))
     elif not follow:
         fields(_shown_fields(found))
-    write_tables(app.producer, found, failed, results, state_dir or default_folder(app.settings))
+    write_reports(app.producer, found, failed, results, state_dir or default_folder(app.settings))
     return DONE if is_clean else FAILED
 
 

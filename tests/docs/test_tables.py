@@ -95,7 +95,7 @@ def limits():
         constants("features.feeds.record", "MAX_BACKUP_DAYS"),
         constants("features.imports.reports.queries", "MAX_STORED_ROWS", "MAX_STORED_BYTES"),
         constants(f"{readers}.rows", "RAW_MAX"),
-        constants("features.imports.reports.table_xlsx", "MAX_ROWS"),
+        constants("features.imports.reports.report_xlsx", "MAX_ROWS"),
         constants("features.imports.corrections.spreadsheet", "MAX_CELL"),
         constants("features.imports.send.packs", "MAX_ROWS", "MAX_BYTES"),
         constants("webhooks.handler", "PER_HOST"),

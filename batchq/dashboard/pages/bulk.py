@@ -20,7 +20,7 @@ from batchq.features.imports.reports.tables import (
     FAILED_COLUMNS,
     csv_line,
     describe_missing_rows,
-    failed_table,
+    failed_report,
     from_cell,
     highlights,
     is_duplicate,
@@ -80,7 +80,7 @@ def imports(context: Context) -> Values:
     one, can_download = require_import(context), context.redactor.hook is None
 
     def read() -> Values:
-        table = failed_table(context.store, one, rejected_cells=can_download)
+        table = failed_report(context.store, one, rejected_cells=can_download)
         all_rows = list(table.rows)
         values = context.paged(all_rows)
         values["missing"] = describe_missing_rows(one, len(all_rows) - sum(map(is_duplicate, all_rows)))
@@ -151,7 +151,7 @@ def failed_rows(context: Context, *, as_xlsx: bool) -> bytes:
     advice = f"Use batchq imports {found.id} --failed FILE."
     if context.redactor.hook:
         raise HTTPException(403, f"This dashboard hides job data, so it offers no downloads. {advice}")
-    table = failed_table(context.raw_store, found)
+    table = failed_report(context.raw_store, found)
     size = 0
 
     def check(row: list[str]) -> list[str]:

@@ -9,8 +9,8 @@ from batchq.features.imports.convert.conversion import Invalid
 from batchq.features.imports.corrections.values import CellReader
 from batchq.features.imports.open.opener import Input
 from batchq.features.imports.open.rounded import RoundedKeys, is_rounded
+from batchq.features.imports.readers.grid import EMPTY, REPEATED_HEADER
 from batchq.features.imports.readers.rows import Row, UnreadableRow
-from batchq.features.imports.readers.table import EMPTY, REPEATED_HEADER
 from batchq.features.imports.readers.totals import IS_LABELLED_TOTAL, IS_TOTAL
 from batchq.features.imports.reports.tracker import cells_of
 

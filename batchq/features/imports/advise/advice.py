@@ -142,7 +142,7 @@ class Advice:
     def warn_if_empty(self, input_: Input, summary: InputSummary) -> None:
         """A table that has a header but no rows is an ordinary export, so that causes no warning."""
         has_content = input_.opened.names or input_.sample.rows or summary.counts.excluded
-        if summary.end == "done" and input_.table is None and not has_content:
+        if summary.end == "done" and input_.report is None and not has_content:
             self._opener.warn(input_.source, "the file is empty.")
 
     def recent_imports(self, input_: Input, plan: Plan) -> dict[str, Digests]:

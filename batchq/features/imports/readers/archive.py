@@ -54,7 +54,7 @@ def open_archive(file: BinaryIO, size: int) -> zipfile.ZipFile:
     return archive
 
 
-def only_table(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
+def only_input(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
     """Return the only data file, ignoring hidden files and documentation. Raises InputRefused."""
     if "mimetype" in archive.namelist():
         raise InputRefused("OpenDocument files are not supported. Save the sheet as xlsx or CSV.")

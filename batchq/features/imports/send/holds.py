@@ -9,8 +9,8 @@ from batchq.core.util.json import orjson
 from batchq.features.imports.convert.build import JobTerms
 from batchq.features.imports.convert.conversion import Invalid
 from batchq.features.imports.corrections.values import CellReader
+from batchq.features.imports.readers.grid import EMPTY, REPEATED_HEADER
 from batchq.features.imports.readers.rows import shorten
-from batchq.features.imports.readers.table import EMPTY, REPEATED_HEADER
 from batchq.job import NewJob
 
 HELD = "held back"

@@ -32,7 +32,7 @@ class JobMaker:
         followed = handler if input_.opened.rules.follows_handler else None
         queue = DEFAULT_QUEUE if handler is None else handler.queue
         priority = 0 if followed is None else followed.priority
-        owner = options.owner if input_.table is None else input_.table.correction.found.record.owner
+        owner = options.owner if input_.report is None else input_.report.correction.found.record.owner
         order = self._order(input_, owner)
         check_fire(began_ms + options.delay_ms, "--in")
         policy = None if followed is None else followed.policy
@@ -69,7 +69,7 @@ class JobMaker:
             is_text=_record_kind(input_) == "text",
             has_decimal_commas=_has_decimal_commas(input_, decimal),
             with_point=[name for name, mark in marks.items() if mark == "point"],
-            is_read=input_.table is None and input_.opened.types is not None and _record_kind(input_) == "text",
+            is_read=input_.report is None and input_.opened.types is not None and _record_kind(input_) == "text",
         )
 
     def _order(self, input_: Input, owner: Owner) -> dict[str, Any]:
@@ -135,15 +135,15 @@ class JobMaker:
 
 
 def _record_kind(input_: Input) -> str:
-    if input_.table is not None:
-        return input_.table.correction.found.record.kind
+    if input_.report is not None:
+        return input_.report.correction.found.record.kind
     return {"json": "json", "ndjson": "json", "parquet": "parquet"}.get(str(input_.opened.facts.get("format")), "text")
 
 
 def _styles(input_: Input) -> dict[str, str | None]:
     """Return the decimal mark or date order of each column that can have one."""
-    if input_.table is not None:
-        return input_.table.styles
+    if input_.report is not None:
+        return input_.report.styles
     converters = input_.opened.converters
     return {} if converters is None else {name: column.style for name, column in converters.regional.items()}
 
@@ -152,8 +152,8 @@ def _has_decimal_commas(input_: Input, decimal: str | None) -> bool:
     """Return whether --decimal, or else a column of numbers, says that the file has them."""
     if decimal is not None:
         return decimal == "comma"
-    if input_.table is not None:
-        return "comma" in input_.table.correction.found.record.spellings.values()
+    if input_.report is not None:
+        return "comma" in input_.report.correction.found.record.spellings.values()
     facts: dict[str, Any] = input_.opened.facts
     return "comma" in facts.get("spellings", {}).values()
 

@@ -52,7 +52,7 @@ class InputSummary:
     #: In a dry run, the first jobs with their `line`, `queue`, `job`, `args` and `kwargs`.
     first_jobs: list[dict[str, Any]] = field(default_factory=list)
     #: For a table of failed rows whose edits are all in the store now, its SHA-256.
-    table_sha256: str = ""
+    report_sha256: str = ""
     #: The rejected rows that have been corrected in a table of failed rows.
     corrected: int = 0
     #: Set for an import with `key`.

@@ -333,14 +333,14 @@ def _read_state(path: str) -> ImportState | None:
         ) from error
 
 
-def remember_table(folder: str, sha256: str) -> None:
+def remember_report(folder: str, sha256: str) -> None:
     """Record that a table with this content has no edits that the store lacks, so that it can be replaced."""
     with suppress(OSError):
         os.makedirs(folder, mode=0o700, exist_ok=True)
         _write_text(os.path.join(folder, f"{sha256}.table"), "")
 
 
-def is_known_table(folder: str, sha256: str) -> bool:
+def is_known_report(folder: str, sha256: str) -> bool:
     return os.path.exists(os.path.join(folder, f"{sha256}.table"))
 
 

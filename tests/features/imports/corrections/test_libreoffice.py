@@ -12,7 +12,7 @@ import openpyxl
 import pytest
 
 from batchq.features.imports.reports.queries import find_import
-from batchq.features.imports.reports.tables import failed_table
+from batchq.features.imports.reports.tables import failed_report
 
 pytestmark = [
     pytest.mark.slow,
@@ -98,14 +98,14 @@ def test_corrected_rows_reach_the_database_unchanged(postgres, spool, tmp_path, 
     assert (found.completed, found.failed) == (ROWS - 50, 50)
     # Most rows are corrected in the CSV table, which is the one that a spreadsheet changes.
     lines = [number + 2 for number in bad]
-    name = through_libreoffice(corrected(failed_table(spool.store, found), "csv", lines[:40]), locale, saved)
+    name = through_libreoffice(corrected(failed_report(spool.store, found), "csv", lines[:40]), locale, saved)
     if saved == "xlsx":
         assert openpyxl.load_workbook(name).active["F2"].data_type == "n"
     else:
         assert ("," if locale == "de-DE" else ".") in Path(name).read_text().partition("E+0")[0][-16:]
     found = load(name)
-    found = load(through_libreoffice(corrected(failed_table(spool.store, found), "xlsx", lines[40:]), locale, saved))
-    assert list(failed_table(spool.store, found).rows) == []
+    found = load(through_libreoffice(corrected(failed_report(spool.store, found), "xlsx", lines[40:]), locale, saved))
+    assert list(failed_report(spool.store, found).rows) == []
 
     loaded = postgres.execute("select * from customers order by id")
     assert list(map(repr, loaded)) == list(map(repr, expected))

@@ -19,7 +19,7 @@ from batchq import App
 from batchq.core.formats.states import State
 from batchq.core.storage.chunks import chunked
 from batchq.features.imports.reports.queries import find_import
-from batchq.features.imports.reports.tables import failed_table
+from batchq.features.imports.reports.tables import failed_report
 from batchq.features.imports.send.part import InputRun
 from batchq.job import Buried, Completed, Retried, pack_error
 from tests.features.imports.helpers import OPTIONS, lose_data, purge, work
@@ -120,7 +120,7 @@ class Month:
         valid = {key: qty for key, qty in self.file.items() if qty not in FAILING}
         stale = {key for key, qty in valid.items() if qty not in (self.table.get(key), self.failed.get(key))}
         summary = done.lines[-1]
-        listed = failed_table(self.place.store, find_import(self.place.store, summary["import"])).rows
+        listed = failed_report(self.place.store, find_import(self.place.store, summary["import"])).rows
         assert stale <= {row[3] for row in listed if row[1].startswith("skipped")}, "rows were left out silently"
         if stale and "--only-changed" in flags:
             assert "rows were NOT enqueued" in done.err

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from batchq.core.storage.store import Store
 from batchq.features.imports.corrections.correction import Correction, Entry
 from batchq.features.imports.corrections.edits import Comparison
-from batchq.features.imports.corrections.table_file import Lines, table_lines
+from batchq.features.imports.corrections.report_file import Lines, report_lines
 from batchq.features.imports.corrections.values import CellReader, unchanged_keys
 from batchq.features.imports.readers.column_types import ColumnTypes
 from batchq.features.imports.readers.kinds import Kind
@@ -109,7 +109,7 @@ def _may_correct(caller: Owner, correction: Correction) -> bool:
     return caller.can_see(owner)
 
 
-class EditedTable:
+class EditedReport:
     """A table of failed rows, and the correction of the import that it belongs to."""
 
     def __init__(self, correction: Correction, db: sqlite3.Connection) -> None:
@@ -127,9 +127,9 @@ class EditedTable:
         owner: Owner,
         exclude_rows: Sequence[str],
         encoding: str | None,
-    ) -> EditedTable | None:
+    ) -> EditedReport | None:
         """Load a table of failed rows, or return None if the source is any other input. Raises InputRefused."""
-        if (lines := table_lines(source, encoding)) is None:
+        if (lines := report_lines(source, encoding)) is None:
             return None
         header = next(lines).cells
         key_place = header.index(FAILED_COLUMNS[-1])
@@ -142,14 +142,14 @@ class EditedTable:
         found = find_import(store(), import_id)
         if found is None:
             raise InputRefused(_UNKNOWN_IMPORT)
-        correction = Correction(store(), found, exclude_rows, is_table=True)
+        correction = Correction(store(), found, exclude_rows, is_report=True)
         if not _may_correct(owner, correction):
             raise InputRefused(_UNKNOWN_IMPORT)
         if found.state == "reading":
             raise InputRefused(f"The import {import_id} is still reading its file. Wait for it to finish.")
-        table = cls(correction, source.resources.enter_context(closing(connect_untraced(""))))
-        table._load(_Columns(header, found.record.columns), chain([first], rows))
-        return table
+        report = cls(correction, source.resources.enter_context(closing(connect_untraced(""))))
+        report._load(_Columns(header, found.record.columns), chain([first], rows))
+        return report
 
     def _load(self, columns: _Columns, lines: Lines) -> None:
         """Check every row, and keep it with its stored form in a temporary file. Raises InputRefused."""

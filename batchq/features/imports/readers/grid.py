@@ -34,7 +34,7 @@ UNNAMED = "values in columns without a name are ignored."
 _RULER = re.compile(r"[ :]*[-=_]+[ :]*")
 
 
-class InputTable:
+class Grid:
     """The columns of one input, decided from its header and a sample of its rows. Raises InputRefused."""
 
     def __init__(
@@ -205,7 +205,7 @@ class InputTable:
     def opened(
         self, rows: Iterator[Row | UnreadableRow], notes: list[str], facts: dict[str, object], section: str = ""
     ) -> Opened:
-        """Return this table as an open input, given what its reader has decided."""
+        """Return this grid as an open input, given what its reader has decided."""
         return Opened(
             rows,
             notes + self.notes,
@@ -314,7 +314,7 @@ class InputTable:
     def _is_blank_or_ruler(self, cells: list[str]) -> bool:
         if not cells or cells == self._ruler:
             return True
-        # In a table of one column, a line of spaces is a row.
+        # In a grid of one column, a line of spaces is a row.
         return len(cells) == 1 and self._least != 1 and not cells[0].strip()
 
     def _check(self, line: int, cells: list[str]) -> None:
