@@ -131,7 +131,7 @@ def report(runs: Runs) -> None:
         store, name, night = key
         repeats = runs[key]
         memory = max(run.used[0].memory_mib for run in repeats)
-        cells = [f"in all {with_range([run.cpu_s for run in repeats], 's')}"]
+        cells = [f"Python {with_range([run.cpu_s for run in repeats], 's')}"]
         cells.append(f"PostgreSQL {rig.middle(run.server_s for run in repeats):.1f} s")
         cells.append(f"importer {rig.middle(run.used[0].cpu_s for run in repeats):.1f} s, {memory:.0f} MiB")
         if store and (dlt := runs.get(("", "dlt merge", night))):

@@ -84,7 +84,7 @@ def test_database_benchmark_loads_each_file_on_both_stores() -> None:
 def test_feed_benchmark_compares_both_nights_on_both_stores() -> None:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)
-        assert sum("in all" in line for line in smoke("feeds", Path(folder))) == 12
+        assert sum("Python " in line for line in smoke("feeds", Path(folder))) == 12
 
 
 @pytest.mark.process
