@@ -54,6 +54,19 @@ def test_first_file_that_may_still_be_written_is_running(tmp_path):
         assert prices.state() == "late: no file has come yet"
 
 
+def test_long_min_age_does_not_make_a_feed_late(tmp_path, monkeypatch):
+    with App(f"spool:{tmp_path}/spool", durability="process") as app:
+        prices = Prices(app, tmp_path)
+        feed = app.feed("prices", prices.save, key="sku", files=tmp_path / "p-*.csv", min_age="2h")
+        deliver(prices, "p-1", "a,1")
+        with pytest.raises(Snooze):
+            feed._take_new_file()
+        now_ms = app.store.now_ms()
+        for minutes, state in (170, "running"), (190, "late"):
+            monkeypatch.setattr(type(app.store), "now_ms", lambda _, later=now_ms + minutes * 60_000: later)
+            assert feed.status().state == state
+
+
 def test_child_is_not_current_while_it_waits_for_its_parents_new_file(prices):
     child = prices.app.feed("stock", prices.save, key="sku", files=prices.folder / "s-*.csv", after=prices.feed)
     with prices.app.testing() as jobs:
