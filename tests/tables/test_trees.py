@@ -5,6 +5,7 @@ import random
 import pytest
 
 from batchq.job import Snoozed
+from tests.support.imports import interrupt, on
 from tests.support.operations import register_worker, take
 from tests.tables.shop import reasons
 
@@ -63,3 +64,21 @@ def test_row_waits_while_the_pack_with_its_parent_does(shop, tree):
     shop.jobs.store.acknowledge(tree.queue, "w1", [Snoozed(claim, 60_000)])
     shop.jobs.run_for("80s")
     assert imported.progress().completed == 4
+
+
+def test_long_wait_does_not_end_while_other_rows_are_saved(shop, tree):
+    imported = shop.send(tree, "k,parent\n1,7\n2,8\n")
+    shop.jobs.run_for("20s")
+    tree.enqueue(k=7)
+    shop.jobs.run_for("20s")
+    tree.enqueue(k=8)
+    shop.jobs.run_for("11s")
+    assert imported.progress().completed == 2
+
+
+def test_orphan_of_an_interrupted_import_fails(shop, tree):
+    shop.app.registry.replace(tree.name, batch=2)
+    with on("moved", interrupt), pytest.raises(KeyboardInterrupt):
+        shop.send(tree, "k,parent\n1,\n2,9\n3,\n4,\n6,\n7,\n")
+    shop.jobs.run_for("40s")
+    assert [job.state for job in shop.app.jobs()] == ["dead"]
