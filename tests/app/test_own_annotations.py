@@ -43,9 +43,9 @@ def functions_of(kind):
 def test_every_public_name_has_a_signature_and_annotations():
     """A module needs `from __future__ import annotations` if these name something that only type checkers import."""
     require("aiohttp", "celery", "django", "griffe", "sqlalchemy")
-    from docs.tools.reference.api_outline import SECTIONS, Entry
+    from docs.tools.reference.api_outline import SUBJECTS, Entry
 
-    paths = {entry.path for entries in SECTIONS.values() for entry in entries if isinstance(entry, Entry)}
+    paths = {entry.path for one in SUBJECTS.values() for entry in one.entries if isinstance(entry, Entry)}
     public = [pkgutil.resolve_name(f"batchq.{path}") for path in paths | set(batchq.__all__)]
     classes = list(filter(inspect.isclass, public))
     functions = [*filter(inspect.isfunction, public), *chain.from_iterable(map(functions_of, classes))]
