@@ -63,17 +63,26 @@ def rows_in_packs(store: Store, batch: BatchStats) -> int:
     return batch.pending - counts["pending"] - counts["active"] - counts["delayed"]
 
 
-def check_packs(store: Store, queue: str, batch_id: str, offered: int, limit: int) -> None:
-    """Raise QueueFull if a table's next pack must wait. `offered` and `limit` count rows.
+@dataclass(slots=True)
+class TablePacks:
+    """Corrects the store's `max_pending` for a table's packs, which counts pending jobs."""
 
-    The store's own limit would leave out the packs that wait for the database. It would also count the rows that wait
-    for their parents, which may be in the next pack.
-    """
-    batch = store.batch(queue, batch_id)
-    if batch is None or batch.closed or offered < batch.total:
-        return
-    if rows_in_packs(store, batch) >= limit:
-        raise QueueFull(f"queue {queue}: {batch.pending} rows of the import are waiting")
+    store: Store
+    #: Whether rows can wait for their parents.
+    is_tree: bool
+
+    def check(self, queue: str, batch_id: str, offered: int, limit: int) -> None:
+        """Raise QueueFull if too many rows are in packs that wait for the database. Both numbers count rows."""
+        batch = self.store.batch(queue, batch_id) if self.store.stats(queue).counts["delayed"] else None
+        if batch is None or batch.closed or offered < batch.total:
+            return
+        if rows_in_packs(self.store, batch) >= limit:
+            raise QueueFull(f"queue {queue}: {batch.pending} rows of the import are waiting")
+
+    def is_awaited(self, queue: str, batch_id: str) -> bool:
+        """Whether the next pack must pass the limit, because the rows that fill the queue may need its parents."""
+        batch = self.store.batch(queue, batch_id) if self.is_tree else None
+        return batch is not None and batch.pending > 0 and rows_in_packs(self.store, batch) <= 0
 
 
 @dataclass(slots=True)
