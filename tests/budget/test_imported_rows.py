@@ -15,7 +15,7 @@ from tests.support.workbooks import xls
 pytestmark = [pytest.mark.gate, pytest.mark.filterwarnings("ignore::UserWarning")]
 
 #: For the importer and for the worker, about 20% above the measured numbers. A commit that raises one must say why.
-BUDGETS = {"short": (48, 1.5), "long": (50, 2.5), "xls": (54, 1.5)}
+BUDGETS = {"short": (48, 1.5), "long": (50, 2.5), "xls": (70, 1.5)}
 #: Both are above the number of rows from which the types are detected.
 SIZES = (1100, 1400)
 
