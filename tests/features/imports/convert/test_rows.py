@@ -23,7 +23,7 @@ def test_every_row_is_counted_as_enqueued_duplicate_or_rejected(place: ImportFol
     rejects = [json.loads(line) for line in (place.folder / f"{name}.rejects.ndjson").read_bytes().splitlines()]
     assert [(reject["line"], reject["raw"]) for reject in rejects] == [(5, "no id,4"), (6, "c")]
     assert "job_id: 'no id' is not a valid id" in rejects[0]["reason"]
-    text = place.run("import", *args, "--restart").ended(1, "line 5", "line 6", "rejects.ndjson")
+    text = place.run("import", *args, "--restart").ended(1, "line 5", "line 6", "--failed failed.xlsx")
     assert text.out == "rows.csv: 0 jobs enqueued + 4 duplicates + 2 rejected = 6 rows\n"
 
 
