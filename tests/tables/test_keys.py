@@ -54,6 +54,11 @@ def test_header_that_names_a_relation_is_refused_with_its_remedy(shop):
     assert shop.load("t", "k,Warehouse\n1,10\n", rename={"Warehouse": "warehouse_id"}) == {}
     assert shop.load("t", "k,Warehouse\n2,North\n", ignore_extra=True) == {}
     assert shop.sql("TABLE t ORDER BY k") == [(1, 10), (2, None)]
+    shop.sql("CREATE TABLE w (id int PRIMARY KEY); TRUNCATE t")
+    shop.sql("ALTER TABLE t ADD FOREIGN KEY (warehouse_id) REFERENCES w")
+    with pytest.raises(ConfigError, match="may hold codes"):
+        shop.load("t", "k,Warehouse\n3,North\n", ignore_extra=True)
+    assert shop.load("t", "k,Warehouse\n3,North\n", drop=["Warehouse"]) == {}
 
 
 def test_parents_ids_are_refused_if_the_files_own_ids_are_ignored(shop):
