@@ -29,7 +29,7 @@ def test_row_waits_a_while_for_its_parent(shop, tree):
 
 
 def test_only_the_invalid_branch_of_a_shuffled_tree_fails(shop, tree):
-    """Small packs stand in for a large file."""
+    """With small packs, this file has as many as a large one."""
     shop.app.registry.replace(tree.name, batch=40)
     parents = {k: k // 3 or "" for k in range(1, 200)}
     lines = [f"{k},{parent}\n" for k, parent in parents.items()]
