@@ -2,6 +2,7 @@
 
 from batchq.client.producer import Producer
 from batchq.core.jobs.attempt import BatchJob
+from batchq.errors import StoreUnavailable
 from batchq.features.imports.send.backpressure import rows_in_packs
 
 #: Each pause is a step longer than the last, so those of the first tries add up to `_QUIET_MS`.
@@ -26,7 +27,10 @@ class ParentWait:
 
     def still_waiting(self, jobs: list[BatchJob]) -> list[BatchJob]:
         """Return the jobs whose parents may still come. The first one's import stands for those of all."""
-        if self._is_under_way(jobs[0]):
+        try:
+            if self._is_under_way(jobs[0]):
+                return jobs
+        except StoreUnavailable:
             return jobs
         return [job for job in jobs if job.token < _FIRST_TRIES]
 

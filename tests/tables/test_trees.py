@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from batchq.errors import StoreUnavailable
 from batchq.job import Snoozed
 from tests.support.imports import interrupt, on
 from tests.support.operations import register_worker, take
@@ -82,3 +83,16 @@ def test_orphan_of_an_interrupted_import_fails(shop, tree):
         shop.send(tree, "k,parent\n1,\n2,9\n3,\n4,\n6,\n7,\n")
     shop.jobs.run_for("40s")
     assert [job.state for job in shop.app.jobs()] == ["dead"]
+
+
+def test_row_keeps_waiting_if_the_store_cannot_tell_how_far_its_import_is(shop, tree, monkeypatch):
+    def unavailable(*args):
+        raise StoreUnavailable("Redis is down")
+
+    imported = shop.send(tree, "k,parent\n1,2\n", max_attempts=1)
+    with monkeypatch.context() as outage:
+        outage.setattr("batchq.tables.parents.rows_in_packs", unavailable)
+        shop.jobs.run_for("40s")
+    tree.enqueue(k=2)
+    shop.jobs.run_for("11s")
+    assert imported.progress().completed == 1
