@@ -64,6 +64,7 @@ def test_redis_permissions_are_probed_and_missing_persistence_fails(run: Run, ap
     assert findings_about(lines, "clock")[0]["level"] == "ok"
     [bad] = [finding for finding in lines if finding["level"] == "bad"]
     assert "saves nothing" in bad["text"]
+    assert bad["text"].endswith("set appendonly yes")
     with redis.Redis.from_url(server) as client:
         assert [key for key in client.keys("*") if b":mark:" not in key] == []
 
