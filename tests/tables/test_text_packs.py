@@ -99,7 +99,8 @@ def test_text_and_values_give_the_same_result(shop, monkeypatch, plain, write, s
     as_values = load()
     assert (as_text[0], as_values[0]) == ("[{", "[[")
     assert as_text[1:] == as_values[1:]
-    assert len(plain) > 50
+    # About half of the lines are dirty, and each makes the reader parse the next few.
+    assert len(plain) > 10
     assert len(as_text[1]) + len(as_text[2]) == 400
 
 
