@@ -135,8 +135,8 @@ def test_every_alert_has_a_case_that_fires_and_one_that_does_not():
     }
 
 
-def test_guide_names_the_alert_of_every_problem():
-    section = (DOCS / "metrics.md").read_text().partition("## Alerts")[2].partition("\n## ")[0]
+def test_reference_names_the_alert_of_every_problem():
+    section = (DOCS / "reference" / "metrics.md").read_text().partition("## Alerts")[2].partition("\n## ")[0]
     assert set(re.findall(r"`([a-z_]+)`", section)) >= set(KINDS)
     assert set(re.findall(r"Batchq\w+", section)) <= ALERTS
 

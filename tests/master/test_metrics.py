@@ -133,14 +133,14 @@ def test_documented_metrics_match_the_exported_ones(redis_rig: Rig) -> None:
     rig.until(lambda: any(one.last_success_ms for one in list_schedules(rig.store)), "the schedule has run")
     exported = {sample for sample, _ in scrape(url)}
     families = {re.sub(r"_(bucket|sum|count|created)$", "", sample) for sample in exported}
-    for name in ("alerts.yml", "grafana.json", "metrics.md"):
+    for name in ("alerts.yml", "grafana.json", "metrics.md", "reference/metrics.md"):
         text = (Path(__file__).parents[2] / "docs" / name).read_text()
         named = set(re.findall(r"\bbatchq_[a-z_]+[a-z]\b", text))
         # Only a pool with an outbox has the first, and only the command `batchq metrics` the second.
         named = {metric for metric in named if not metric.startswith(("batchq_outbox_", "batchq_problems"))}
         assert named, name
         assert named <= exported | families, name
-        if name == "metrics.md":
+        if name == "reference/metrics.md":
             assert families <= named
         if name == "grafana.json":
             json.loads(text)
