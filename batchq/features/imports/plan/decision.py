@@ -20,6 +20,10 @@ SLACK_MS = 3_600_000
 _SEPARATELY = "Import any missing rows from a separate file."
 _RESTART_ADVICE = "--restart would enqueue every row, including those already imported."
 _NEW_RULES_ADVICE = "Pass --only-changed to apply the new rules without repeating a row."
+_OTHER_TABLE = (
+    "An import of changed rows was interrupted, and a migration or an upgrade has changed which rows its table "
+    "accepts. It cannot resume, so run it once with --restart instead of --only-changed."
+)
 NAME_ADVICE = "All hosts share a name, so different files need a different --name."
 CANCELLED = (
     f"This import was cancelled. {_SEPARATELY} --restart would enqueue every row, including those that have run."
@@ -152,7 +156,8 @@ def _for_same_content(last: LastImport, now: ImportState, *, only_changed: bool,
 def must_start_again(last: LastImport, now: ImportState) -> bool:
     """Whether a table's import was interrupted, and a migration or an upgrade has changed which rows it accepts.
 
-    Its packs would have other rows now, so resuming could skip some. A table's rows can safely be repeated.
+    Its packs would have other rows now, so resuming could skip some. A table's rows can safely be repeated,
+    unless the user has asked for the changed ones, so that the others keep the application's edits.
     """
     before = last.state
     if before.finished or before.compared_with or last.is_cancelled or before.content != now.content:
@@ -234,6 +239,8 @@ def _obstacle_to_resuming(last: LastImport, now: ImportState, mark_ttl_ms: int) 
     before = last.state
     if names := _changed_options(before, now):
         change = f"the options have changed ({', '.join(names)})"
+        if before.compared_with and not before.finished and TABLE in names:
+            return _OTHER_TABLE
         if not before.finished:
             return _interrupted(before, change)
         advice = _NEW_RULES_ADVICE if names == [EXCLUDE_ROWS] else _how_to_apply_options(last.stats)
