@@ -42,7 +42,7 @@ def register(
 
     `table` is a name as SQL spells it, a Django model, or a SQLAlchemy model or Table. Without `url`, a Django model
     uses its own database, and the others use the `PG` environment variables. `key` names the columns of a unique index,
-    and defaults to the primary key. The handler and its queue are named after the table.
+    and defaults to the primary key. The handler and its queue are named after the table, or after a Django model.
 
     An engine's `url` has neither its `connect_args` nor its `schema_translate_map`. If those choose the schema, name it
     in `table` or in the URL's `options`.
