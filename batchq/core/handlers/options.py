@@ -1,7 +1,7 @@
 """The job options: how each is checked, where it applies, its envelope keys, and which combinations are refused.
 
 To add an option, add a row to `OPTIONS`, a field to `HandlerSpec` or `JobOptions`, and a parameter to the public
-signatures. docs/reference/options.md lists the options and the refused combinations.
+signatures. docs/reference/options.md lists the options.
 """
 
 import inspect
