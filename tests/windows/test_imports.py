@@ -48,7 +48,8 @@ def test_corrected_file_runs_only_its_failed_rows(rows, batchq, folder):
     rows.run("people.csv")
     assert rows.loaded(3) == ["1 Zoë\x1a", "2 Łukasz", "3 李"]
     assert "people.csv" in batchq("imports")
-    assert {path.suffix for path in (folder / ".batchq/spool.imports").glob("*.json.*")} == {".lock", ".rows"}
+    beside_state = (folder / ".batchq/spool.imports").glob("*.json.*")
+    assert {path.suffix for path in beside_state} == {".lock", ".rows", ".spellings"}
 
 
 def test_later_import_knows_which_rows_a_table_has_corrected(rows):
