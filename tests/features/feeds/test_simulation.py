@@ -300,12 +300,12 @@ class TableWorld(World):
         """A worker's transaction can be refused, meet an outage, or lose the reply to its commit."""
 
         @contextmanager
-        def write(*args):
+        def write(*args, **options):
             self.calls += 1
             fails = self.chance(self.failure_rate)
             if fails and self.chance(0.5):
                 raise self.rng.choice([tables.RowRefused("a trigger refuses it"), Snooze(10)])
-            with writing(*args) as parts:
+            with writing(*args, **options) as parts:
                 yield parts
             if fails:
                 raise Snooze(10)
