@@ -110,7 +110,7 @@ class World:
         self.rejected = set()
         for key in [] if is_clean else self.rng.sample(sorted(rows), self.rng.choice([0, 0, 3])):
             # The reader, the app and the feed each reject one of these.
-            rows[key] = self.rng.choice([[(*key, "low", "n/a")], [(*key, "best", 1)], [*rows[key], (*key, "low", 2)]])
+            rows[key] = self.rng.choice([[(*key, "low", "ten")], [(*key, "best", 1)], [*rows[key], (*key, "low", 2)]])
             self.rejected.add(key)
         lines = [one for same in rows.values() for one in same]
         lines += self.rng.sample(lines, 1)
